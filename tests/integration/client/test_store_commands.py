@@ -1,6 +1,7 @@
 """The default store of a development cluster, with API keys, and `timeball store`."""
 
 import json
+import os
 
 import pytest
 
@@ -13,6 +14,9 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
+PREFIXES = encode(StoredPrefixes(["0" * 16]))
+FIND_UNUSED = Call("POST", "/v1/store/unused", UnusedValues, PREFIXES, writes=False, once=True)
+
 
 @task(sensitive=["secret"])
 def shout(text: str, secret: str) -> str:
@@ -22,15 +26,26 @@ def shout(text: str, secret: str) -> str:
 async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tmp_path):
     (tmp_path / DEVELOPMENT_STORE).mkdir()
     async with (
-        LocalCluster.in_directory(tmp_path, names=["a"]) as cluster,
-        Client(cluster.urls) as client,
-        Worker(client, tasks=[shout]),
+        LocalCluster.in_directory(tmp_path, names=["a"], auth=True) as cluster,
+        Client(cluster.urls, api_key=cluster.api_key) as admin,
     ):
-        job = await shout.submit(client, "a" * 2_000_000, "s" * 100_000)
-        await job.result()
+        keys = {
+            role: (await admin.create_api_key(role, role, queues="default")).key
+            for role in ("submit", "work")
+        }
+        async with (
+            Client(cluster.urls, api_key=keys["submit"]) as submitter,
+            Client(cluster.urls, api_key=keys["work"]) as client,
+            Worker(client, tasks=[shout]),
+        ):
+            job = await shout.submit(submitter, "a" * 2_000_000, "s" * 100_000)
+            await admin.wait(job.id)
+            assert (await client.clean_store()).kept == 3
+            assert (await client._call(FIND_UNUSED)).prefixes == ["0" * 16]
 
         async def run(*words):
-            return await run_timeball(*words, "--url", cluster.urls[0])
+            variables = {**os.environ, "TIMEBALL_API_KEY": cluster.api_key}
+            return await run_timeball(*words, "--url", cluster.urls[0], env=variables)
 
         assert '"text":"<stored, 1.9 MiB>"' in await run("execution", "get", job.id)
         assert await run("store", "get", job.id) == "A" * 2_000_000
@@ -39,12 +54,10 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
 
 
 async def test_no_value_is_unused_while_a_node_is_down(tmp_path):
-    body = encode(StoredPrefixes(["0" * 16]))
-    call = Call("POST", "/v1/store/unused", UnusedValues, body, writes=False, once=True)
     async with LocalCluster.in_directory(tmp_path, auth=True) as cluster:
         leader = await cluster.leader()
         async with Client([cluster.url(leader)], api_key=cluster.api_key) as client:
-            assert (await client._call(call)).prefixes == ["0" * 16]
+            assert (await client._call(FIND_UNUSED)).prefixes == ["0" * 16]
             await cluster.kill(next(name for name in cluster.names if name != leader))
             with pytest.raises(Unavailable):
-                await client._call(call)
+                await client._call(FIND_UNUSED)

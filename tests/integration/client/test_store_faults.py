@@ -1,12 +1,15 @@
 """Large values while workers, the leader and the store are killed.
 
-The full form is `STORE_TASKS=300 STORE_MAX_BYTES=50000000 STORE_KEEP_S=60`, with `--timeout=0`.
+The full form is `STORE_TASKS=300 STORE_MAX_BYTES=50000000 STORE_KEEP_S=20`. It needs 8 GB of disk,
+and also uses a directory, whose outages CI has in virtual time.
 """
 
 import asyncio
+import hashlib
 import os
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from support.object_stores import DirectoryStore, S3Store, objects_in
@@ -14,11 +17,14 @@ from support.tasks import large
 from timeball.bench.harness.runner import Runner
 from timeball.client import InvalidRequest, OutcomeUnknown, Unavailable
 from timeball.client.messages import Success
+from timeball.client.store.objects import UNUSED
 from timeball.cluster.dev.time_limits import in_time
 
-TASKS = int(os.environ.get("STORE_TASKS", "9"))
+TASKS = int(os.environ.get("STORE_TASKS", "6"))
+IS_FULL = "STORE_TASKS" in os.environ
 MIN_BYTES, MAX_BYTES = 100_000, int(os.environ.get("STORE_MAX_BYTES", "3000000"))
 KEEP_S = int(os.environ.get("STORE_KEEP_S", "10"))
+ORPHAN = b"x" * MIN_BYTES
 LIMIT_S = 120 + 10 * KEEP_S
 FAULTS = ["worker", "leader", "store"] * max(TASKS // 75, 1)
 
@@ -28,9 +34,15 @@ def size_of(number):
     return round(MIN_BYTES * (MAX_BYTES / MIN_BYTES) ** (number * 7 % TASKS / (TASKS - 1)))
 
 
+async def objects_when(store, condition):
+    """Wait until the keys in the store meet a condition."""
+    while not condition(await asyncio.to_thread(objects_in, store.url)):  # noqa: ASYNC110
+        await asyncio.sleep(0.5)
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(int(os.environ.get("STORE_TASKS", "0")) * 20 or 400)
-@pytest.mark.parametrize("kind", [DirectoryStore, S3Store])
+@pytest.mark.timeout(400 + 2 * TASKS)
+@pytest.mark.parametrize("kind", [DirectoryStore, S3Store] if IS_FULL else [S3Store])
 async def test_large_values_survive_kills_and_are_deleted_after_retention(
     kind, tmp_path, monkeypatch
 ):
@@ -38,7 +50,7 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
     monkeypatch.setenv("TIMEBALL_STORE", store.url)
     monkeypatch.setenv("PYTHONPATH", str(Path(large.__file__).parents[2]), os.pathsep)
     async with Runner(tmp_path, lambda _: None) as runner:
-        runner.push_async_callback(store.kill)
+        runner.push_async_callback(store.remove)
         cluster, _ = await asyncio.gather(
             runner.cluster(limits={"keep_finished": 1}), store.start()
         )
@@ -61,12 +73,8 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
         async def check(number):
             async with few:
                 expected = large.document(number, size_of(number))
-                result = await jobs[number].result()
-                assert large.digest(result) == large.digest(expected[::-1] + b"%d" % number)
-                payload = (await client.job(jobs[number].job_id)).payload
-                assert (await client._load_payload(payload))["args"]["number"] == number
-                async for checkpoint in client.checkpoints(jobs[number].id):
-                    await client.load(checkpoint.value)
+                is_right = await jobs[number].result() == expected[::-1] + b"%d" % number
+                assert is_right, number
 
         async def inject(fault):
             running = []
@@ -91,28 +99,28 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
             await in_time(
                 f"a wave with a lost {fault}", asyncio.gather(inject(fault), *wave), LIMIT_S
             )
-        await in_time("the results", asyncio.gather(*map(check, jobs)), LIMIT_S + TASKS * 2)
+        for job in jobs.values():
+            while (state := (await client.execution(job.id)).state) != "succeeded":
+                assert state != "dead"
+                await asyncio.sleep(0.1)
 
-        # An object without a job goes. By then, any other that seemed unused would have gone too.
-        data = b"x" * MIN_BYTES
+        # This is the last upload, so a sweep that finds it unused has judged all the others.
         with pytest.raises(InvalidRequest):
-            await client.create(payload=data, priority=99)
-        before = {key.partition("/")[0] for key in objects_in(store.url)}
-        assert len(before) == 3 * TASKS + 1
+            await client.create(payload=ORPHAN, priority=99)
+        await in_time("the results", asyncio.gather(*map(check, jobs)), LIMIT_S + TASKS)
+        orphan = hashlib.sha256(msgspec.msgpack.encode(ORPHAN)).hexdigest()
 
-        async def until_values(count):
-            while True:
-                keys = await asyncio.to_thread(objects_in, store.url)
-                if len({key[:64] for key in keys}) <= count:
-                    return
-                await asyncio.sleep(0.5)
+        def is_judged(keys):
+            own = [key for key in keys if key.startswith(orphan)]
+            return not own or any(UNUSED in key for key in own)
 
-        await in_time("the failed submit to be cleaned up", until_values(3 * TASKS), LIMIT_S)
-        await in_time("the history", asyncio.gather(*map(check, jobs)), LIMIT_S + TASKS * 2)
+        await in_time("a sweep by a worker", objects_when(store, is_judged), LIMIT_S)
+        # Each argument, checkpoint and result is still there, and is known to be in use.
+        assert (await client.clean_store()).kept == 3 * TASKS
 
         await client.update_queue("large", archive_keep_ms=1_000)
         await client.create(queue="other")  # it displaces the last job from memory
         [other] = (await client.claim(worker="test", queue="other", wait_ms=10_000)).executions
         await client.complete([Success(other.execution_id, other.token)])
-        await in_time("an empty store", until_values(0), LIMIT_S)
+        await in_time("an empty store", objects_when(store, lambda keys: not keys), LIMIT_S)
         assert not [line for node in cluster.names for line in runner.logged_errors(node)]

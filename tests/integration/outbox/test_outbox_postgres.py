@@ -88,6 +88,23 @@ def test_process_sends_its_own_row_once_it_has_committed(database, client):
         assert [each.job_id for each in found] == [created.job_id]
 
 
+def test_a_large_argument_is_stored_only_once_its_row_has_committed(
+    database, client, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path))
+    echo, outbox = echo_task(database)
+    pretend_to_relay(outbox, client)
+    with psycopg.connect(database) as connection:
+        echo.using(connection).enqueue("r" * 5_000_000)
+        connection.rollback()
+        job = echo.using(connection).enqueue("c" * 5_000_000)
+    created = outbox.created(job.job_id, wait_ms=30_000)
+    with SyncClient(client.connection_settings) as reader:
+        payload = reader.job(created.job_id, consistency="strong").payload
+        assert reader.load(payload["args"]["text"]) == "c" * 5_000_000
+    assert len(list(tmp_path.iterdir())) == 1
+
+
 @in_session_loop
 async def test_async_process_sends_its_own_row(database, client):
     engine = create_async_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(database))

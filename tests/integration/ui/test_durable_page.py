@@ -7,7 +7,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from timeball.client import Failure, Workflow, task
-from timeball.client.messages import CheckpointWrite, StreamAppend, StreamItem, Suspension
+from timeball.client.messages import CheckpointWrite, StreamAppend, StreamItem, Success, Suspension
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -78,6 +78,19 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
         one.name: one.value async for one in client.unread_messages(run, consistency="strong")
     }
     assert unread == {"early": MARKUP, "approval": {"id": 2**53 + 1}}
+
+
+async def test_stored_values_show_their_size(admin, client, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path))
+    payload = {"task": "read", "args": {"pages": "p" * 2**21, "order": 1}}
+    job = await client.create(queue="large", payload=payload)
+    [held] = (await client.claim(worker="w", queue="large", wait_ms=20_000)).executions
+    hold = held.execution_id, held.token
+    await client.write_checkpoints([CheckpointWrite(*hold, "download", value=bytes(3 * 2**20))])
+    await client.complete([Success(*hold, bytes(4 * 2**20))])
+    await admin.go(f"executions/{job.execution_id}")
+    for mib in (2, 3, 4):
+        await admin.shows(re.compile(rf"<stored, {mib}(\.0+)?\sMiB>"))
 
 
 async def test_an_operator_sees_a_warning_and_skips_a_cleanup(admin, client):

@@ -5,6 +5,7 @@
 
 import asyncio
 import functools
+import os
 import tempfile
 import time
 import unittest
@@ -12,6 +13,7 @@ import warnings
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import django
 from django.core import checks
@@ -53,6 +55,14 @@ class Contract(unittest.IsolatedAsyncioTestCase):
     def test_backend_declares_support_for_all_optional_django_features(self):
         for feature in ("defer", "async_task", "get_result", "priority"):
             assert getattr(api.default_task_backend, f"supports_{feature}") is True
+
+    @mock.patch.dict(os.environ, TIMEBALL_STORE=os.environ["STORE"])
+    def test_large_arguments_and_results_go_through_the_store(self):
+        text = "x" * 2_000_000
+        with transaction.atomic():
+            result = tasks.echo.using(backend="on_commit").enqueue(text, 1, key=text + "!")
+        assert value(result) == [[text, 1], {"key": text + "!"}]
+        assert tasks.echo.get_result(result.id).args == [text, 1]
 
     def test_task_result_tracks_the_task_from_enqueue_to_success(self):
         enqueued = []
