@@ -216,6 +216,7 @@ async def test_a_rerun_keeps_or_replaces_a_stored_argument(store):
             again = await client.rerun(job.id, args)
             assert await echo.result(client, again.execution_id) == expected
         raw = await client.create(queue="raw", payload={"text": LARGE, "order": 0})
+        await client.cancel(raw.job_id)
         with pytest.raises(InvalidRequest, match="replace all of it"):
             await client.rerun(raw.job_id, {"order": 1})
 
