@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import math
+import re
 from datetime import datetime
 from typing import Any, Final
 
@@ -29,6 +30,8 @@ EMPTY: Final = b"\xc0"
 """MessagePack's nil: a payload or result that was not given."""
 LARGE_BODY_BYTES: Final = 256 * 1024
 """A larger request is parsed in time slices, and its values are decoded one at a time."""
+MAX_CONTAINERS: Final = LARGE_BODY_BYTES
+"""Lists and maps in one value. A million would stall a node, and take 100 MB while decoded."""
 
 _msgpack: Final = msgspec.msgpack.Encoder()
 _Raw: Final = msgspec.Raw
@@ -41,6 +44,18 @@ _MAX_PACKING_GAIN: Final = 8
 """MessagePack allows nine bytes for an integer that fits in one. That is tolerated only for the
 first `SMALL_VALUE_BYTES`, because each byte may become an object."""
 _SMALL_VALUE_BYTES: Final[int] = SMALL_VALUE_BYTES
+_JSON_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+_CONTAINER_MARKS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
+_ITEM_BYTES: Final = (
+    bytes([1] * 0xA0)
+    + bytes(range(1, 33))  # short strings
+    + bytes([1, 1, 1, 1, 2, 3, 5, 3, 4, 6, 5, 9, 2, 3, 5, 9])  # from 0xC0
+    + bytes([2, 3, 5, 9, 3, 4, 6, 10, 18, 2, 3, 5, 3, 5, 3, 5])  # from 0xD0
+    + bytes([1] * 0x20)
+)
+"""The size of a MessagePack item by its first byte, without content that has its own length."""
+_LENGTH_BYTES: Final = {mark + at: 1 << at for mark in (0xC4, 0xC7, 0xD9) for at in range(3)}
+"""The size of that length, for bytes, extensions and strings."""
 
 
 class UndecodedValue:
@@ -80,12 +95,34 @@ def decode_value(
             raise _too_large(field, f"at least {min_bytes}", max_bytes)
     elif len(data) > max_bytes + _MAX_PACKING_GAIN * min(max_bytes, _SMALL_VALUE_BYTES):
         raise _too_large(field, str(len(data)), max_bytes)
+    if _has_too_many_containers(data, value.form):
+        detail = f"more than {MAX_CONTAINERS:,} lists and maps; flatten it, or set an object store"
+        raise TooLarge.at(field, detail)
     try:
         return msgspec.json.decode(data) if value.form == "json" else msgspec.msgpack.decode(data)
     except RecursionError as error:
         raise InvalidRequest.at(field, f"nested more than {MAX_DEPTH} deep") from error
     except ValueError as error:
         raise InvalidRequest.at(field, f"cannot be decoded: {error}") from error
+
+
+def _has_too_many_containers(data: bytes, form: Format) -> bool:
+    """Count them without decoding. Usually too few bytes even look like the start of one."""
+    marks = b"[{" if form == "json" else _CONTAINER_MARKS
+    if len(data) - len(data.translate(None, marks)) <= MAX_CONTAINERS:
+        return False
+    if form == "json":
+        data = _JSON_STRING.sub(b"", data)
+        return data.count(b"[") + data.count(b"{") > MAX_CONTAINERS
+    at = count = 0
+    while at < len(data) and count <= MAX_CONTAINERS:
+        mark = data[at]
+        if 0x80 <= mark < 0xA0 or 0xDC <= mark < 0xE0:
+            count += 1
+        elif mark in _LENGTH_BYTES:
+            at += int.from_bytes(data[at + 1 : at + 1 + _LENGTH_BYTES[mark]])
+        at += _ITEM_BYTES[mark]
+    return count > MAX_CONTAINERS
 
 
 def pack_value(

@@ -10,9 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from timeball.client import messages
+from timeball.client import TooLarge, messages
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.encoding.payloads import MAX_CONTAINERS, UndecodedValue, decode_value
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime import time_slice
@@ -162,11 +163,11 @@ async def test_job_is_parsed_identically_in_a_large_and_a_small_body(cluster, fo
 @pytest.mark.parametrize(
     ("form", "payload", "status"),
     [
-        ("json", b"[" + b"0," * 70_000 + b"0]", 413),
+        ("json", b"[" + b"0," * 1_100_000 + b"0]", 413),
         ("json", b'"\xff"', 400),
         ("json", b"1e999", 400),
         ("json", b"[" * 100 + b"]" * 100, 400),
-        ("msgpack", msgspec.msgpack.encode([0] * 600_000), 413),
+        ("msgpack", msgspec.msgpack.encode([0] * 1_600_000), 413),
         ("msgpack", b"\xa1\xff", 400),
         ("msgpack", b"\x81\x90\x01", 400),
         ("msgpack", b"\xd4\x01\x00", 400),
@@ -180,6 +181,22 @@ async def test_invalid_payload_in_a_large_body_is_named_in_the_error(
     response = await send(cluster, "POST", "/v1/jobs/batch", {"jobs": jobs}, form)
     assert response.status == status
     assert CODERS[form].decode(response.body)["errors"][0]["field"] == "jobs[5].payload"
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_lists_and_maps_are_counted_exactly_whatever_looks_like_one(form):
+    alike = ['\\"[{ѐ' * count for count in (1, 20, 200, 20_000)]
+    alike += [b"\x90" * count for count in (1, 300, 70_000)]
+    alike += [0x90, 0x9090, 0x90909090, 0x9090909090, -112, -28_528, -(2**31), -(2**40), -1, 0.1]
+    alike += [None, True, *(datetime(year, 1, 1, 0, 0, 0, 1, UTC) for year in (2000, 3000))]
+
+    def decode(count):
+        value = [*alike, dict.fromkeys("abcdefghijklmnopq"), *[[]] * (count - 2)]
+        return decode_value(UndecodedValue(msgspec.Raw(CODERS[form].encode(value)), form), "v")
+
+    assert decode(MAX_CONTAINERS)[-1] == []
+    with pytest.raises(TooLarge, match="v: more than 262,144 lists and maps"):
+        decode(MAX_CONTAINERS + 1)
 
 
 async def test_invalid_step_in_a_large_body_is_named_in_the_error(cluster):
