@@ -128,6 +128,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         """Iterate over a stream of an execution, until that ends. `job.stream` adds the types.
 
         If a node fails, the stream continues on another. To leave early, close the iterator.
+        A rescheduled job is followed as in `execution`.
 
         Args:
             execution_id: The execution, which may be in the archive.
@@ -137,17 +138,24 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
 
         Raises:
             NotFound: There is no such execution or position.
+            TooLarge: After the last item, if later ones were dropped at a limit.
         """
-        execution = segment(await self._execution_id(execution_id))
-        path = f"/v1/executions/{execution}/streams/{segment(name)}"
+        execution_id = await self._execution_id(execution_id)
         query = {"after": after, "follow": "true" if follow else "false", "encoding": "msgpack"}
         if self.read_your_writes and self.seen_index:
             query["min_index"] = str(self.seen_index)
-        following = follow_stream(self._transport, self._policy, path, query, self.timeout_ms)
-        with needing_durable_tasks("streams"):
-            async with aclosing(following) as entries:
-                async for entry in entries:
-                    yield entry
+        while True:
+            path = f"/v1/executions/{segment(execution_id)}/streams/{segment(name)}"
+            following = follow_stream(self._transport, self._policy, path, query, self.timeout_ms)
+            try:
+                with needing_durable_tasks("streams"):
+                    async with aclosing(following) as entries:
+                        async for entry in entries:
+                            yield entry
+                return
+            except NotFound as error:
+                if not (execution_id := error.replaced_by):
+                    raise
 
     async def _items(
         self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int

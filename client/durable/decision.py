@@ -78,6 +78,10 @@ class Decision:
                 self._suspension = suspension
         self.on_change()
 
+    def withdraw(self) -> None:
+        """Take back the suspension, because something that must precede it is not stored."""
+        self._suspension, self._snoozes = None, []
+
     def end(self) -> None:
         """Record that the handler has ended."""
         self.has_ended = True

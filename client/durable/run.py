@@ -251,6 +251,7 @@ class DurableRun:
         """Let the checkpoints and items that the handler has left in flight be stored."""
         self._decision.end()
         await self._waits.drain()
+        self._table.streams.close()
         with suppress(Exception):  # `end` looks at what is left
             await self._table.streams.flush(False)
 
@@ -550,13 +551,14 @@ class DurableRun:
         return sys.exception() is None and not (blocking and django_transactions())
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
-        self._table.streams.begin(call.repeats or call.name, call.name)
+        self._table.streams.begin(call)
         outer = INSIDE.set((self, call.repeats or call.name))
         try:
             fields = await call.create(blocking)
         except CheckpointError as error:
             self._decision.fail(error)
         finally:
+            self._table.streams.running.pop(call.name, None)
             with suppress(ValueError):  # an abandoned coroutine is closed in another context
                 INSIDE.reset(outer)
         if call.kind == "value":

@@ -12,22 +12,24 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from timeball.client import messages
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.writers import Writer
 from timeball.client.errors import Conflict, InvalidRequest, LeaseLost, TooLarge
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite, StreamAppend, StreamItem
+from timeball.client.running import EXECUTION
 from timeball.client.transport.flow import encode_request
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.simple import is_storable
@@ -43,12 +45,6 @@ _AFTER: ContextVar[tuple[object, str]] = ContextVar("timeball_after", default=(N
 """The call of the handler, and the latest durable call of this branch of it."""
 
 
-class _Unsent(NamedTuple):
-    change: StreamItem | str
-    """An item, or the source whose items are discarded."""
-    size: int = 0
-
-
 class StreamWriter:
     """The streams of one lease. Any thread may write."""
 
@@ -56,22 +52,27 @@ class StreamWriter:
         self._writer = writer
         self._context = context
         self._decision = decision
-        self._stored: dict[str, Counter[str]] = {}
+        self._stored: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The items of each source in each stream, including the unsent ones."""
         delivered = context.delivery.durable
         for source, stream, count in delivered.written if delivered else ():
-            self._stored.setdefault(source, Counter())[stream] = count
+            self._stored[source][stream] = count
         self._handler_call = object()
-        self._reached: dict[str, Counter[str]] = {}
+        self._reached: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The writes that this call of the handler has made outside checkpoints."""
         self._unkept: dict[str, None] = {}
         """The sources among those that have added items since the last checkpoint."""
+        self._shares: defaultdict[str, float] = defaultdict(float)
+        """What each source has queued, as its share of the items plus its share of the bytes."""
+        self.running: dict[str, str] = {}
+        """The source of each call whose function is running."""
         self._lock = threading.RLock()
-        self._unsent: deque[_Unsent] = deque()
-        self._unsent_bytes = self._sequence = 0
-        self._queued = self._sent = self._acknowledged = 0
+        self._unsent: deque[StreamItem | str] = deque()
+        """Items, and the sources whose items are discarded."""
+        self._sequence = self._queued = self._sent = self._acknowledged = 0
         self._waiters: deque[tuple[int, Future[None]]] = deque()
         self._error: BaseException | None = None
+        self._is_closed = False
 
     @property
     def is_flushed(self) -> bool:
@@ -91,45 +92,58 @@ class StreamWriter:
             )
         packed = _pack(value, value_type)
         self._context.raise_if_lost()
+        if not checkpoint and EXECUTION.get(None) is None:
+            checkpoint = self._only_running()
         if not checkpoint and self._decision.suspension is not None:
             return  # the handler is unwinding, and will come here again
-        if not checkpoint and self._decision.has_ended:
-            raise CheckpointError("a stream was written after its handler had ended")
         handler_call, after = _AFTER.get()
         source = checkpoint or "$" + (after if handler_call is self._handler_call else "")
         with self._lock:
             if self._error is not None:
                 raise self._error
-            stored = self._stored.get(source) or self._stored.setdefault(source, Counter())
+            if self._is_closed or (not checkpoint and self._decision.has_ended):
+                raise CheckpointError("a stream was written after its handler had ended")
             if not checkpoint:
-                reached = self._reached.get(source) or self._reached.setdefault(source, Counter())
-                reached[stream] += 1
-                if reached[stream] <= stored[stream]:
+                self._reached[source][stream] += 1
+                if self._reached[source][stream] <= self._stored[source][stream]:
                     return
                 self._unkept[source] = None
                 self._decision.has_written = True
-            if (
-                self._unsent_bytes + len(packed) > messages.MAX_STREAM_BYTES
-                or len(self._unsent) >= messages.MAX_STREAM_ITEMS
-            ):
-                self._decision.fail(f"stream {stream!r} is full: {messages.STREAM_LIMITS}")
-            stored[stream] += 1
-            self._queue(_Unsent(StreamItem(stream, msgspec.Raw(packed), source), len(packed)))
+            if self._shares[source] > 2:
+                return  # it is beyond one of the limits, so the cluster drops the rest anyway
+            self._shares[source] += 1 / messages.MAX_STREAM_ITEMS
+            self._shares[source] += len(packed) / messages.MAX_STREAM_BYTES
+            self._stored[source][stream] += 1
+            self._queue(StreamItem(stream, msgspec.Raw(packed), source))
+
+    def _only_running(self) -> str:
+        """A thread without the context writes for the function that is running, if one is."""
+        running = list(self.running.values())
+        if len(running) > 1:
+            self._decision.fail(
+                "a thread writes to a stream while several checkpoints run, so its items belong to "
+                "none; run it with asyncio.to_thread or contextvars.copy_context().run"
+            )
+        return running[0] if running else ""
 
     def has_items(self, checkpoint: str) -> bool:
         """Whether the function of a checkpoint has written anything."""
         return checkpoint in self._stored
 
-    def begin(self, checkpoint: str, call: str) -> None:
+    def begin(self, call: DurableCall) -> None:
         """Take back what an earlier try of a call has written, and what the task wrote after it."""
+        checkpoint = call.repeats or call.name
         with self._lock:
             self._discard(checkpoint)
-            self._discard(f"${call}")
+            self._discard(f"${call.name}")
+        if call.kind == "value":
+            self.running[call.name] = checkpoint
 
     def _discard(self, source: str) -> None:
         if source in self._stored and source not in self._reached:
             del self._stored[source]
-            self._queue(_Unsent(source))
+            self._shares.pop(source, None)
+            self._queue(source)
 
     def keep(self) -> None:
         """Record that a checkpoint follows the items so far."""
@@ -138,7 +152,8 @@ class StreamWriter:
     def rewind(self) -> None:
         """Begin as a new lease would, because middleware calls the handler again."""
         with self._lock:
-            self._handler_call, self._reached = object(), {}
+            self._handler_call = object()
+            self._reached.clear()
             for source in self._unkept:
                 self._discard(source)
             self.keep()
@@ -156,20 +171,28 @@ class StreamWriter:
         if self._error is not None:
             raise self._error
 
+    def close(self) -> None:
+        """Refuse further items, such as those of a thread whose checkpoint was cancelled."""
+        with self._lock:
+            self._is_closed = True
+
     def end(self, outcome: T) -> T | BaseException:
-        """Return a handler's outcome, unless it is a success with items that are not stored."""
+        """Return a handler's outcome, unless the items that precede it are not stored."""
+        self.close()
         if not self.is_flushed and current_loop() is None:
             with suppress(Exception):
                 run_sync(self.flush(True))
-        if self.is_flushed or isinstance(outcome, BaseException):
+        if self.is_flushed:
+            return outcome
+        self._decision.withdraw()
+        if self._error is not None and isinstance(outcome, Exception):
             return outcome
         return self._error or ExecutionCancelled("the items of its streams are not stored")
 
     # --- sending; these hold the lock --------------------------------------------------------
 
-    def _queue(self, unsent: _Unsent) -> None:
-        self._unsent.append(unsent)
-        self._unsent_bytes += unsent.size
+    def _queue(self, change: StreamItem | str) -> None:
+        self._unsent.append(change)
         self._queued += 1
         self._send()
 
@@ -179,16 +202,15 @@ class StreamWriter:
         unsent, self._sequence, size = self._unsent, self._sequence + 1, 0
         batch = StreamAppend(self._sequence)
         while unsent and size < _BATCH_BYTES and len(batch.items) < messages.MAX_BATCH:
-            change = unsent[0].change
+            change = unsent[0]
             if not isinstance(change, str):
                 batch.items.append(change)
-                size += len(change.stream) + 4 * len(change.source)
+                size += len(change.value) + len(change.stream) + 4 * len(change.source)
             elif batch.items or len(batch.discard) >= _MAX_DISCARDS:
                 break  # an append discards before it adds
             else:
                 batch.discard.append(change)
-            size += unsent[0].size
-            self._unsent_bytes -= unsent.popleft().size
+            unsent.popleft()
             self._sent += 1
         head = self._context.execution_id, self._context.token, messages.STREAMS_CHECKPOINT
         self._writer.start(CheckpointWrite(*head, append=batch)).add_done_callback(self._settled)
@@ -228,7 +250,7 @@ def _pack(value: Any, value_type: Any) -> bytes:
     """Encode an item now, because its caller may change it."""
     is_simple = type(value) in ANY.simple_types and is_storable(value)
     packed = encode_request(value if is_simple else encode_message(value, value_type))
-    if len(packed) > messages.MAX_ITEM_BYTES:
-        limit = messages.MAX_ITEM_BYTES
-        raise TooLarge.at("value", f"{len(packed)} bytes, more than {limit}: write it in parts")
+    if len(packed) > messages.MAX_PAYLOAD_BYTES:
+        remedy = "write it in parts, or return it from a checkpoint or the task"
+        raise TooLarge.at("value", f"{len(packed)} bytes, but an item has at most 1 MiB: {remedy}")
     return packed

@@ -14,8 +14,11 @@ from timeball.client.api.proxy import ProxyTarget, Request
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
+from timeball.client.transport.scopes import PerProcess
 
 _UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
+_sender = PerProcess(partial(ThreadPoolExecutor, 1, "timeball-stream"))
+"""Its thread starts with the first item, and serves all later handlers of the process."""
 
 
 class Writer(NamedTuple):
@@ -76,7 +79,7 @@ def writer_over(perform: Callable[[Request], Any]) -> Writer:
     write = partial(_write_through, perform)
     ask = partial(perform, Request("handing_over", ""))
     awaited = partial(asyncio.to_thread, write)
-    background = partial(ThreadPoolExecutor(1, "timeball-stream").submit, write)
+    background = partial(_sender.get().submit, write)
     return Writer(
         awaited, write, is_handing_over=ask, unstored=_UNSTORED_IN_PROCESS, background=background
     )

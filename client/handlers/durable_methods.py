@@ -198,16 +198,17 @@ class DurableMethods:
 
         Call it in the task or in a checkpoint's function, from any thread. The item is stored
         before the next checkpoint or outcome, and a replay does not repeat it. If the attempt or
-        the function that wrote it runs again, readers get a `Discard`.
+        the function that wrote it runs again, readers get a `Discard`. Items beyond the limits of
+        an execution are dropped: the task goes on with a warning, and its readers get an error.
 
         Args:
             stream: Up to 100 letters, digits and characters of `_.:-`.
-            value: Anything that a message can be, of at most 64 KiB.
+            value: Anything that a message can be, of at most 1 MiB.
             value_type: As in `Client.send_message`.
 
         Raises:
             InvalidRequest: The value would not arrive as it is, or is too large.
-            CheckpointError: The execution's streams are full, or the cluster is too old for them.
+            CheckpointError: The cluster is too old for streams.
         """
         self.start_durable().write(stream, value, value_type)
 

@@ -11,11 +11,6 @@ from timeball.client.messages.base import MAX_BATCH, Answer, ExecutionStateName,
 MAX_STREAM_ITEMS = 100_000
 MAX_STREAM_BYTES = 8 * 1024 * 1024
 """These two limit the streams of one execution together."""
-STREAM_LIMITS = (
-    "an execution has at most 100 streams, with 100,000 items and 8 MiB in total, which also count "
-    "toward the size of its checkpoints; write fewer items, or continue in another job"
-)
-MAX_ITEM_BYTES = 64 * 1024
 STREAMS_CHECKPOINT = "$streams"
 """The name of a write that appends to streams."""
 STREAM_NAME = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}"
@@ -49,16 +44,19 @@ class StreamAppend(Request, frozen=True, omit_defaults=True):
 class Discard(Answer, frozen=True):
     """Tells a reader to keep only the first `keep` items of the stream, and drop the later ones.
 
-    The attempt or checkpoint that wrote them runs again.
+    The attempt or checkpoint that wrote them runs again. In a task that restarts or snoozes, the
+    items of its earlier runs also make way for new ones when the streams are full.
     """
 
     keep: int
 
 
-class StreamEnd(Answer, frozen=True):
-    """The execution has ended in this state, and the reader has all items."""
+class StreamEnd(Answer, frozen=True, omit_defaults=True):
+    """The execution has ended in this state, and the reader has all items that were stored."""
 
     state: ExecutionStateName
+    truncated: bool = False
+    """The execution's streams had reached a limit, so its last items were dropped."""
 
 
 class StreamEntry(Answer, frozen=True):

@@ -232,6 +232,9 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
             item_type: The annotation of an item. One that does not fit raises TypeError.
             after: The `position` of an earlier reader. Default: the start.
             follow: If False, stop after the latest item instead of waiting for more.
+
+        Raises:
+            TooLarge: After the last item, if later ones were dropped at a limit.
         """
         return SyncStreamReader(self._locate, name, item_type, after, follow)
 

@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from timeball.client import errors
-from timeball.client.messages import Discard, Event, StreamEntry
+from timeball.client.messages import Discard, Event, StreamEnd, StreamEntry
 from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
@@ -32,8 +32,13 @@ T = TypeVar("T")
 
 SILENCE_MS = 15_000
 """A node sends a frame at least every 5 s. After this much silence the client fails over."""
-MAX_FRAME_BYTES = 1024 * 1024
+MAX_FRAME_BYTES = 2 * 1024 * 1024
+"""More than the largest item of a stream, in Base64."""
 EVENT_STREAM = "text/event-stream"
+_TRUNCATED = (
+    "the last items were dropped, because an execution has at most 100 streams, with 100,000 items "
+    "and 8 MiB in total; let the task write fewer items, restart, or continue in another job"
+)
 
 
 class ResponseStream(Protocol):
@@ -140,10 +145,12 @@ async def follow_stream(
         try:
             while not isinstance(part := await opened.read(), NoReply) and part:
                 for frame in frames.split(part):
-                    if frame.get(b"event") == b"end":
+                    if isinstance(entry := _entry(frame), StreamEnd):
                         await opened.read()  # the end of the response, which frees its connection
+                        if entry.truncated:
+                            raise errors.TooLarge(_TRUNCATED)
                         return
-                    if (entry := _entry(frame)) is not None:
+                    if entry is not None:
                         query["after"], empty_streams = entry.position, 0
                         yield entry
             if part == b"" and query["follow"] == "false" and not frames.is_partial:
@@ -155,11 +162,13 @@ async def follow_stream(
         await _leave(transport, policy, url, empty_streams)
 
 
-def _entry(frame: dict[bytes, bytes]) -> StreamEntry | None:
-    if b"data" not in frame or frame.get(b"event") not in (None, b"discard"):
+def _entry(frame: dict[bytes, bytes]) -> StreamEntry | StreamEnd | None:
+    if b"data" not in frame or frame.get(b"event") not in (None, b"discard", b"end"):
         return None
     try:
         position, data = frame[b"id"].decode(), frame[b"data"]
+        if frame.get(b"event") == b"end":
+            return msgspec.json.decode(data, type=StreamEnd)
         if b"event" in frame:
             return StreamEntry(position, discard=msgspec.json.decode(data, type=Discard))
         return StreamEntry(position, msgspec.msgpack.decode(base64.b64decode(data)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
@@ -156,8 +157,8 @@ def _print_entry(entry: StreamEntry, as_json: bool) -> None:
     if as_json:
         click.echo(msgspec.json.encode(StreamEntry(entry.position, value, entry.discard)))
     elif entry.discard is not None:
-        click.echo(f"\n[runs again: only the first {entry.discard.keep} items count]", err=True)
+        click.echo(f"\n[discard: only the first {entry.discard.keep} items count]", err=True)
     elif isinstance(value, str):
-        click.echo("\n".join(map(printable, value.split("\n"))), nl=False)
+        click.echo(re.sub(r"[^\n\t]+", lambda part: printable(part[0]), value), nl=False)
     else:
         click.echo(printable(output.compact(value)))

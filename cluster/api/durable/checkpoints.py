@@ -197,11 +197,11 @@ def _parse_append(
         raise InvalidRequest.at("append", f"needs the name {head[2]!r}, and no other field")
     items, size = [], _OVERHEAD_BYTES + 4 * sum(map(len, given.discard))
     for (stream, source), group in groupby(given.items, attrgetter("stream", "source")):
-        values = [pack_value(one.value, "value", "", messages.MAX_ITEM_BYTES) for one in group]
+        values = [pack_value(one.value, "value") for one in group]
         items.append(Items(stream, source, len(values), b"".join(values)))
         size += 16 + len(stream) + 4 * len(source) + len(items[-1].data)
-        if size > 2 * MAX_OPERATION_BYTES:
-            raise TooLarge.at("append", "more than 512 KiB: send fewer items at once")
+        if size > messages.MAX_PAYLOAD_BYTES + MAX_OPERATION_BYTES:
+            raise TooLarge.at("append", "more than 1.25 MiB: send fewer items at once")
     return Append(given.sequence, tuple(items), tuple(given.discard)), size
 
 
@@ -350,8 +350,6 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
                 f" {durable.max_table_bytes(state.level) >> 20} MiB in total: store references to"
                 " large values, and restart a long loop",
             )
-        case WriteStatus.STREAMS_FULL:
-            return TooLarge.at("append", messages.STREAM_LIMITS)
         case WriteStatus.MAILBOX_FULL:
             return Conflict(
                 f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"

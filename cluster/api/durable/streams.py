@@ -51,6 +51,8 @@ _WINDOW_BYTES: Final = 8 * 1024 * 1024
 _MAX_WINDOW_CHUNKS: Final = 1_000
 _POSITION: Final = r"(?:([0-9]{1,16})-([0-9]{1,9}))?"
 _Position = Annotated[str, Meta(pattern=rf"\A{_POSITION}\Z")]
+_END: Final = "end"
+"""The id of the last frame."""
 _NO_STREAM: Final = Stream()
 _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -71,7 +73,7 @@ class Position(NamedTuple):
         Parameter("after", _Position, "Start after the frame with this id."),
         Parameter(
             "Last-Event-ID",
-            _Position,
+            Annotated[str, Meta(pattern=rf"\A(?:{_END}|{_POSITION})\Z")],
             "The same as `after`, and takes precedence over it unless empty.",
             "header",
         ),
@@ -89,11 +91,14 @@ class Position(NamedTuple):
             None,
             "One item per frame, and the events `discard` and `end`.",
             media_type=events.EVENT_STREAM,
-        )
+        ),
+        204: Reply(None, "`Last-Event-ID` is `end`. This stops an EventSource from reconnecting."),
     },
     problems=(NotFound, NotAcceptable, NotCaughtUp),
 )
 async def read_stream(call: Call) -> Response:
+    if call.request.headers.get(events.LAST_EVENT_ID) == _END:
+        return Response(204)
     return await events.open_stream(call, _open)
 
 
@@ -116,6 +121,7 @@ async def _open(call: Call, follow: bool) -> Body:
     if call.services.completion_waiters.readers >= MAX_READERS:
         detail = f"this node has reached its limit of {MAX_READERS:,} stream readers: use another"
         raise Overloaded(detail, retry_after_ms=RETRY_MS)
+    call.request.long_poll = True  # even without `follow`, so that a stalled client can be dropped
     return Body(reader.parts(follow), lambda: None)
 
 
@@ -154,13 +160,16 @@ class _Reader:
                 discard, chunks = self._discard(stream), self._window(stream, waiters.readers)
                 if discard or chunks:
                     del execution, stream  # a slow client must not keep a whole archived record
-                    async for part in self._frames(discard, chunks):
-                        yield part
+                    if discard:
+                        yield discard
+                    for chunk in chunks:
+                        await services.time_slice.begin()
+                        yield self._frames(chunk)
                     sent_s = clock()
                 elif execution.state in TERMINAL:
-                    end = msgspec.json.encode(messages.StreamEnd(execution_state(execution)))
+                    end = _end_frame(execution)
                     del execution, stream
-                    yield b"event: end\ndata: %b\n\n" % end
+                    yield end
                     return
                 elif not follow:
                     return
@@ -204,19 +213,20 @@ class _Reader:
         sizes = takewhile(lambda size: size < limit, accumulate(map(chunk_bytes, chunks)))
         return chunks[: 1 + len(list(sizes))]
 
-    async def _frames(self, discard: bytes, chunks: list[Chunk]) -> AsyncGenerator[bytes, None]:
-        if discard:
-            yield discard
-        for chunk in chunks:
-            await self._call.services.time_slice.begin()
-            values = _split(b"\xdd" + chunk.count.to_bytes(4) + chunk.data)  # as an array
-            first, offset = self._position.length + 1, chunk.last_id - chunk.end
-            frames = [
-                b"id: %d-%d\ndata: %b\n\n" % (offset + length, length, self._encode(value))
-                for length, value in enumerate(values[first - chunk.end - 1 :], first)
-            ]
-            self._position = Position(chunk.last_id, chunk.end)
-            yield b"".join(frames)
+    def _frames(self, chunk: Chunk) -> bytes:
+        values = _split(b"\xdd" + chunk.count.to_bytes(4) + chunk.data)  # as an array
+        first, offset = self._position.length + 1, chunk.last_id - chunk.end
+        self._position = Position(chunk.last_id, chunk.end)
+        return b"".join(
+            b"id: %d-%d\ndata: %b\n\n" % (offset + length, length, self._encode(value))
+            for length, value in enumerate(values[first - chunk.end - 1 :], first)
+        )
+
+
+def _end_frame(execution: Execution) -> bytes:
+    streams = None if execution.table is None else execution.table.streams
+    end = messages.StreamEnd(execution_state(execution), streams is not None and streams.is_full)
+    return b"id: %b\nevent: end\ndata: %b\n\n" % (_END.encode(), msgspec.json.encode(end))
 
 
 def _as_json(packed: msgspec.Raw) -> bytes:

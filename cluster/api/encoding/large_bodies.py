@@ -74,9 +74,12 @@ class LargeBodyDecoder:
         for field in fields:
             new_type = self._skipping_values(field.type)
             if new_type is not field.type:
+                default = field.default
+                if field.default_factory is not msgspec.NODEFAULT:
+                    default = msgspec.field(default_factory=field.default_factory)
                 kind = msgspec.defstruct(
                     kind.__name__,
-                    [(field.name, new_type, field.default)],
+                    [(field.name, new_type, default)],
                     bases=(kind,),
                     # A field keeps its position only if this is unchanged.
                     kw_only=parameters[field.name].kind is inspect.Parameter.KEYWORD_ONLY,

@@ -235,4 +235,5 @@ def rendered_size(execution: Execution) -> int:
     rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
     table = execution.table
     waits = 0 if table is None else _ATTEMPT_BYTES * len(table.waiting_for) + table.warning_bytes
-    return len(execution.result) + texts + rest + waits
+    names = 0 if table is None else sum(map(len, stream_lengths(table) or ()))
+    return len(execution.result) + texts + rest + waits + names

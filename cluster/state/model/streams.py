@@ -103,13 +103,17 @@ class Stream:
 class Streams:
     """`Table.streams`, which is None until the execution writes an item."""
 
-    __slots__ = ("by_name", "last_append")
+    __slots__ = ("by_name", "is_full", "last_append", "stays_full")
 
     def __init__(self, record: StreamsRecord | None = None) -> None:
         stored = record.by_name if record else {}
         self.by_name = {name: Stream(one) for name, one in stored.items()}
         self.last_append = record.last_append if record else (0, 0)
         """Its token and sequence number."""
+        self.is_full = record.is_full if record else False
+        """Items were dropped at a limit. So are all later ones, or the streams would have gaps."""
+        self.stays_full = record.stays_full if record else False
+        """A checkpoint or suspension follows the dropped items, so no run writes them again."""
 
     def stored(self) -> StreamsRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -117,7 +121,7 @@ class Streams:
             name: StreamRecord(list(one.chunks), one.kept, one.last_id)
             for name, one in self.by_name.items()
         }
-        return StreamsRecord(by_name, self.last_append)
+        return StreamsRecord(by_name, self.last_append, self.is_full, self.stays_full)
 
     @property
     def size(self) -> int:
@@ -143,6 +147,7 @@ class Streams:
 
     def keep(self) -> None:
         """Let the items so far outlast their lease."""
+        self.stays_full = self.is_full
         for stream in self.by_name.values():
             stream.kept = len(stream.chunks)
 
@@ -153,6 +158,7 @@ class Streams:
 
     def restart(self) -> None:
         """The next generation adds to all items, although it uses the same names."""
+        self.is_full = False
         for stream in self.by_name.values():
             stream.forget_sources(0, "")
 

@@ -248,5 +248,3 @@ class WriteStatus(enum.IntEnum):
     """The execution has reached `MAX_UNREAD_MESSAGES` or `MAX_MAILBOX_BYTES`."""
     NO_ROOM = 10
     """The cluster or a queue has no room at the moment. The request may be repeated."""
-    STREAMS_FULL = 11
-    """The execution has reached a limit of `schema.streams`, or `MAX_TABLE_BYTES`."""

@@ -61,3 +61,5 @@ class StreamsRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     by_name: dict[str, StreamRecord]
     last_append: tuple[int, int]
+    is_full: bool
+    stays_full: bool

@@ -152,11 +152,11 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
     with SyncClient(urls) as client:
         run = client.create(queue="cli-stream").execution_id
         [held] = client.claim(worker="w", queue="cli-stream", wait_ms=20_000).executions
-        items = [StreamItem("out", value) for value in ("a\x1b[2J", "b\n", {"n": 1})]
+        items = [StreamItem("out", value) for value in ("a\x1b[2J", "\tb\n", {"n": 1})]
         append = StreamAppend(1, items)
         client.write_checkpoints([CheckpointWrite(run, held.token, "$streams", append=append)])
         client.complete([Success(run, held.token)])
     follow = ("execution", "stream", run, "out", "--follow")
-    assert re.fullmatch(r'a[^\x1b]+2Jb\n\{"n": ?1\}\n', cli(*follow))
+    assert re.fullmatch(r'a[^\x1b]+2J\tb\n\{"n": ?1\}\n', cli(*follow))
     rest = json.loads(cli(*follow, "--after", "2-2", "--json"))
     assert (rest["position"], rest["value"]) == ("3-3", {"n": 1})

@@ -75,7 +75,10 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
 
 def _chain_bytes(store: Store, line: list[Execution], size: int) -> int:
     """How far a chain of calls may overdraw its quota. Only a large table earns the full amount."""
-    tables = [0 if one.table is None else one.table.checkpoint_bytes for one in line]
+    tables = [
+        0 if one.table is None else one.table.checkpoint_bytes + one.table.stream_bytes
+        for one in line
+    ]
     tables[0] += size
     beyond = max(max(tables) - max_table_bytes(LARGE_VALUES - 1), 0)
     return min(_EARLIER_BYTES // 2 + beyond, limit_bytes(store) // 2)

@@ -31,6 +31,14 @@ async def test_minimal_response_is_expanded_to_one_result_per_report() -> None:
         assert gone.verdict == "finished"
 
 
+def test_a_server_without_streams_tells_a_reader_to_upgrade(kit):
+    with kit.serving() as peer, SyncClient(peer.url) as client:
+        path = "/v1/executions/1-1/streams/a"
+        peer.then(path, kit.Answer(404, kit.problem("not-found", 404, detail=f"no route {path}")))
+        with pytest.raises(Conflict, match="too old for streams"):
+            list(client.stream("1-1", "a"))
+
+
 @pytest.mark.parametrize(
     ("path", "answer", "call"),
     [

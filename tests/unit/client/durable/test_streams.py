@@ -1,27 +1,42 @@
 """What the reader of a stream gets, whatever happens to the task that writes it."""
 
 import asyncio
+import contextlib
+import contextvars
 import dataclasses
+import threading
 from datetime import UTC, datetime, timedelta
 
+import pydantic
 import pytest
 
+from support.fixtures import set_release
 from support.tasks import streaming
 from timeball.client import (
+    After,
     App,
+    CheckpointError,
+    Client,
     Discard,
+    Every,
     InvalidRequest,
+    NotFound,
     Retry,
     Snooze,
     TaskFailed,
+    TooLarge,
     Worker,
     current_execution,
     task,
 )
+from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
+from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 DAY = timedelta(days=1)
 MINUTE = timedelta(minutes=1)
+LARGE = "x" * 1_000_000
+"""Eight of these fit in the streams of an execution."""
 
 
 def write(*items):
@@ -240,7 +255,7 @@ async def test_a_bad_name_or_item_is_refused_at_the_call():
         with pytest.raises(ValueError, match="name of a stream"):
             run.write("a/b", 1)
         with pytest.raises(InvalidRequest, match="in parts"):
-            write("x" * 70_000)
+            write("x" * MAX_PAYLOAD_BYTES)
         with pytest.raises(InvalidRequest):
             write(object())
         write("fine")
@@ -248,23 +263,257 @@ async def test_a_bad_name_or_item_is_refused_at_the_call():
     assert await follow(body) == ["fine"]
 
 
-@pytest.mark.parametrize("how", ["names", "bytes", "bytes at once"])
-async def test_an_execution_with_full_streams_dies_with_the_limits(how):
-    async def body(run, _):
-        for number in range(150):
-            run.write(*((f"s{number}", 1) if how == "names" else ("big", "x" * 60_000)))
-            if how == "bytes":
-                await asyncio.sleep(1)
+async def test_any_value_arrives_as_it_was_written():
+    reference = {STORED_KEY: STORED_MARK + bytes(32), STORED_SIZE_KEY: 1}
+    items = [None, "", b"\xff\n", "a\n\ndata: b\r", reference, "é" * 40_000]
+    items += ["x" * (MAX_PAYLOAD_BYTES - 5), None]
 
-    with pytest.raises(TaskFailed, match="at most 100 streams"):
+    async def body(run, _):
+        await run.checkpoint("all", lambda: write(*items))
+
+    assert await follow(body) == items
+
+
+def test_a_pydantic_model_arrives_as_one():
+    class Token(pydantic.BaseModel):
+        text: str
+
+    app = App("test")
+
+    @app.task
+    def speak() -> None:
+        write(Token(text="a"), None)
+
+    with ImmediateCluster(tasks=app):
+        assert list(speak.enqueue().stream("out", Token | None)) == [Token(text="a"), None]
+
+
+def write_from_a_thread(run, item):
+    thread = threading.Thread(target=run.write, args=("out", item))
+    thread.start()
+    thread.join()
+
+
+async def test_a_thread_without_the_context_writes_for_the_function_that_is_running():
+    async def speak(item):
+        write_from_a_thread(current_execution(), item)
+
+    async def body(run, _):
+        await run.checkpoint("one", speak, "a")
+        await run.sleep("pause", MINUTE)
+        await run.checkpoint("two", speak, "b")
+
+    assert await follow(body) == ["a", "b"]
+
+
+async def test_a_thread_without_the_context_is_refused_among_several_functions():
+    async def speak():
+        await asyncio.to_thread(contextvars.Context().run, current_execution().write, "out", "a")
+
+    async def body(run, _):
+        await asyncio.gather(run.checkpoint("one", asyncio.sleep, 5), run.checkpoint("two", speak))
+
+    with pytest.raises(TaskFailed, match="copy_context"):
         await follow(body)
 
 
-async def test_writers_that_exceed_their_quota_together_all_end_in_one_attempt():
-    item, sizes = "x" * 20_000, []
+async def test_a_function_that_goes_on_writing_does_not_change_the_outcome():
+    left = []
+
+    async def chatter():
+        with contextlib.suppress(CheckpointError):
+            for _ in range(1_000):
+                write("more")
+                await asyncio.sleep(0)
+
+    async def speak():
+        left.append(asyncio.get_running_loop().create_task(chatter()))
+
+    async def body(run, is_first):
+        assert is_first
+        await run.checkpoint("speak", speak)
+
+    assert set(await follow(body)) == {"more"}
+    assert len(left) == 1
+
+
+@pytest.mark.parametrize("how", ["names", "bytes", "bytes at once"])
+async def test_full_streams_fail_their_readers_but_not_the_task(how):
+    async def speak() -> str:
+        await emit("first")
+        for number in range(150 if how == "names" else 20):
+            current_execution().write(*((f"s{number}", 1) if how == "names" else ("big", LARGE)))
+            if how == "bytes":
+                await asyncio.sleep(1)
+        return "paid for"
+
+    @task
+    async def writer() -> str:
+        answer = await current_execution().checkpoint("speak", speak)
+        await current_execution().sleep("pause", MINUTE)
+        write("after a gap")
+        return answer
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        job = await writer.submit(cluster.client())
+        assert await job.result() == "paid for"
+        assert "later items are dropped" in (await cluster.client().execution(job.id)).warnings[0]
+        items = aiter(job.stream("out"))
+        assert await anext(items) == "first"
+        with pytest.raises(TooLarge, match="at most 100 streams"):
+            await anext(items)
+
+
+async def test_the_next_attempt_has_room_again():
+    async def body(_, is_first):
+        await emit(*[LARGE] * 9 if is_first else "a", fail=is_first)
+
+    assert await follow(body) == [*[LARGE] * 8, Discard(0), "a"]
+
+
+@pytest.mark.parametrize("how", ["restart", "snooze"])
+async def test_the_items_of_an_endless_loop_make_way_for_new_ones(how):
+    rounds = iter(range(5))
+
+    async def body(run, _):
+        await emit(number := next(rounds), LARGE, LARGE)
+        if number < 4 and how == "snooze":
+            raise Snooze(MINUTE)
+        if number < 4:
+            run.restart()
+
+    entries = await follow(body)
+    assert [each for each in entries if each != LARGE][:6] in (
+        [0, 1, 2, 3, 4, Discard(0)],
+        [0, 1, 2, 3, Discard(0), 4],
+    )
+    assert surviving(entries) == [4, LARGE, LARGE]
+
+
+async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_function():
+    calls = []
+
+    async def speak():
+        calls.append(None)
+        assert len(calls) == 1
+        for _ in range(8):
+            await emit(LARGE)
 
     @task(retry=Retry(max_attempts=1))
     async def writer() -> None:
+        for number in range(6):
+            await current_execution().checkpoint(f"page {number}", lambda: LARGE)
+        await current_execution().checkpoint("speak", speak)
+
+    async with VirtualCluster(tasks=[writer], temporary_store=False) as cluster:
+        await cluster.client().update_queue(writer.queue, max_bytes=50_000)
+        await (await writer.submit(cluster.client())).result(wait=10 * MINUTE)
+
+
+@pytest.mark.parametrize("end", ["return", "restart", "snooze", "sleep"])
+async def test_a_cluster_below_level_12_keeps_the_work_for_a_replay(end):
+    paid, runs = [], []
+
+    @task
+    async def writer() -> None:
+        run = current_execution()
+        runs.append(None)
+        await run.checkpoint("pay", paid.append, 1)
+        write("a")
+        if len(runs) == 1 and end == "restart":
+            run.restart()
+        if len(runs) == 1 and end == "snooze":
+            raise Snooze(MINUTE)
+        if end == "sleep":
+            await run.sleep("pause", MINUTE)
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        set_release(cluster, 11)
+        job = await writer.submit(cluster.client())
+        with pytest.raises(TaskFailed, match="a stream needs feature level 12"):
+            await job.result()
+        set_release(cluster, 12)
+        await cluster.client().replay([job.id])
+        assert [item async for item in job.stream("out")] == ["a"]
+    assert (len(paid), len(runs)) == (1, 3 if end == "sleep" else 2)
+
+
+async def test_an_older_server_fails_only_the_task_that_writes(monkeypatch):
+    send = Client.write_checkpoints
+
+    async def older(client, items, **options):
+        if places := [place for place, item in enumerate(items) if item.append]:
+            with needing_durable_tasks():
+                raise InvalidRequest.at(f"items[{places[0]}].append", "unknown field")
+        return await send(client, items, **options)
+
+    @task
+    async def writer(writes: bool) -> int:
+        if writes:
+            write("a")
+        return await current_execution().checkpoint("one", int, 1)
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        monkeypatch.setattr(Client, "write_checkpoints", older)
+        jobs = await writer.submit_many(cluster.client(), [{"writes": x} for x in (False, True)])
+        assert await jobs[0].result() == 1
+        with pytest.raises(TaskFailed, match="too old for streams"):
+            await jobs[1].result()
+
+
+async def test_a_reader_keeps_its_place_in_a_dead_letter_and_a_rerun_begins_anew():
+    items = iter("xab")
+
+    @task(retry=Retry(max_attempts=1))
+    async def writer() -> None:
+        await emit(item := next(items), fail=item == "x")
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        client = cluster.client()
+        reader = (job := await writer.submit(client)).stream("out")
+        assert [item async for item in reader] == ["x"]
+        await client.replay([job.id])
+        assert [item async for item in reader] == [Discard(0), "a"]
+        copy = await client.rerun(job.job_id)
+        assert [entry.value async for entry in client.stream(copy.job_id, "out")] == ["b"]
+        with pytest.raises(NotFound, match="read it from the start"):
+            await anext(client.stream(copy.job_id, "out", after=reader.position))
+
+
+async def test_a_reader_follows_a_rescheduled_job_to_its_cancellation():
+    @task
+    async def writer() -> None:
+        try:
+            write("a")
+            await asyncio.Event().wait()
+        finally:
+            write("cancelled")
+
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        client = cluster.client()
+        job = await writer.with_options(delay=DAY).submit(client)
+        items = aiter(job.stream("out"))
+        first = asyncio.ensure_future(anext(items))
+        await asyncio.sleep(1)
+        await client.update_job(job.job_id, schedule=After(MINUTE))
+        assert await first == "a"
+        await client.cancel(job.job_id)
+        assert [item async for item in items] == ["cancelled"]
+
+
+async def test_the_id_of_a_recurring_job_names_no_stream():
+    async with VirtualCluster() as cluster:
+        job = await cluster.client().create(queue="q", schedule=Every(MINUTE))
+        with pytest.raises(NotFound, match="recurs"):
+            await anext(cluster.client().stream(job.job_id, "out"))
+
+
+async def test_writers_that_exceed_their_quota_together_all_end_in_one_attempt():
+    item, sizes, runs = "x" * 20_000, [], []
+
+    @task(retry=Retry(max_attempts=1))
+    async def writer() -> None:
+        runs.append(None)
         for _ in range(5):
             await emit(item)
             sizes.append((await current_execution().client.queue(writer.queue)).used_bytes)
@@ -278,3 +527,4 @@ async def test_writers_that_exceed_their_quota_together_all_end_in_one_attempt()
                 assert surviving([entry async for entry in job.stream("out")]) == [item] * 5
                 await job.result()
     assert 100_000 < max(sizes) < 200_000
+    assert len(runs) <= 2 * len(jobs)

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from timeball import NotFound, Workflow
-from timeball.client import RowRefused, Worker
+from timeball.client import RowRefused, Worker, current_execution
 from timeball.client.outbox import table, waiting, writer
 
 
@@ -25,6 +25,20 @@ def test_id_is_valid_before_and_after_the_relay(shop, no_relay):
     with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
         assert shop.send.job(job.id).result(wait=timedelta(seconds=5)) == 7
     assert job.state() == "succeeded"
+
+
+def test_a_stream_is_read_by_the_id_of_a_row(shop):
+    @shop.app.task
+    async def speak() -> None:
+        current_execution().write("words", "hello")
+
+    with shop.connection:
+        job = speak.using(shop.connection).enqueue()
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        for handle in (job, speak.job(job.id)):
+            assert list(handle.stream("words", str)) == ["hello"]
+    with pytest.raises(RowRefused):
+        list(shop.commit(1, queue="unserved").stream("words"))
 
 
 def test_job_and_workflow_are_cancelled_by_their_stored_ids(shop):

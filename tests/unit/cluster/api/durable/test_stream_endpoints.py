@@ -7,10 +7,13 @@ import pytest
 from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
+from timeball.client import NotFound
 from timeball.client.messages import StreamAppend, StreamItem
 from timeball.cluster.api.durable import streams
 from timeball.cluster.http.messages import StreamBroken
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.operations import SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 
 async def claim(nodes):
@@ -63,8 +66,41 @@ async def test_a_reader_that_was_away_learns_of_a_discard_from_another_node():
     assert await read(nodes, f"{path}?after=1-1", last_event_id="2-2") == (
         'id: 3-0\nevent: discard\ndata: {"keep":0}\n\n'
         'id: 4-1\ndata: "a"\n\nid: 5-2\ndata: {"b":1}\n\n'
-        'event: end\ndata: {"state":"succeeded"}\n\n'
+        'id: end\nevent: end\ndata: {"state":"succeeded"}\n\n'
     )
+
+
+@virtual
+async def test_a_browser_gets_each_item_on_one_line_and_is_stopped_after_the_end():
+    nodes, hold, path = await start()
+    await append(nodes, hold, 1, "a\r\n\nb", None)
+    await report(nodes, hold, "complete")
+    reply = await nodes.ask(ADMIN, "GET", path, accept="text/event-stream")
+    assert reply.response.headers["X-Accel-Buffering"] == "no"
+    assert (await read_stream(reply)).decode().split("\n\n")[:-1] == [
+        'id: 1-1\ndata: "a\\r\\n\\nb"',
+        "id: 2-2\ndata: null",
+        'id: end\nevent: end\ndata: {"state":"succeeded"}',
+    ]
+    assert (await nodes.ask(ADMIN, "GET", path, last_event_id="end")).status == 204
+
+
+@virtual
+async def test_an_append_without_items_may_be_part_of_a_large_request():
+    nodes, hold, _ = await start()
+    discard = {**hold, "name": "$streams", "append": {"sequence": 1, "discard": ["a"]}}
+    body = {"items": [discard, {**hold, "name": "large", "value": "x" * 300_000}]}
+    results = (await nodes.admin("POST", "/v1/executions/checkpoint", body))["results"]
+    assert [each["verdict"] for each in results] == ["accepted"] * 2
+
+
+@virtual
+async def test_a_key_for_another_queue_reads_nothing():
+    nodes, hold, path = await start()
+    await append(nodes, hold, 1, "secret")
+    for queue, statuses in (("q", [200]), ("other", [403, 404])):
+        key = await nodes.create_key(queue, "read", queues=[queue])
+        assert (await nodes.ask(key, "GET", f"{path}?follow=false")).status in statuses
 
 
 @virtual
@@ -132,6 +168,19 @@ async def test_a_node_limits_its_readers_and_cuts_off_a_revoked_key(monkeypatch)
 
 
 @virtual
+async def test_without_an_archive_a_slow_reader_is_told_that_its_job_is_gone():
+    nodes, hold, _ = await start()
+    for sequence in range(1, 5):
+        await append(nodes, hold, sequence, "x" * 1_000_000)
+    await report(nodes, hold, "complete")
+    slow = nodes.client().stream(hold["execution_id"], "out")
+    await anext(slow)
+    await (await nodes.serving()).group.commit.propose(SetBudget(Budget(1_000_000)))
+    with pytest.raises(NotFound):
+        _ = [entry async for entry in slow]
+
+
+@virtual
 async def test_a_stream_is_read_from_the_archive(history_nodes):
     nodes = history_nodes("a")
     client = await nodes.ready()
@@ -139,8 +188,11 @@ async def test_a_stream_is_read_from_the_archive(history_nodes):
     for sequence, start in enumerate(range(0, len(values), 1_000), 1):
         items = [StreamItem("out", value) for value in values[start : start + 1_000]]
         await run.write("$streams", append=StreamAppend(sequence, items))
+    slow = client.stream(run.id, "out")
+    assert (await anext(slow)).value == values[0]
     await run.complete(None)
     await nodes.run(20)
     assert (await nodes.serving()).group.state.job(int(run.id.partition("-")[0])) is None
+    assert [entry.value async for entry in slow] == values[1:]
     assert [entry.value async for entry in client.stream(run.id, "out")] == values
     assert len([entry async for entry in client.stream(run.id, "out", after="7990-7990")]) == 10
