@@ -542,6 +542,7 @@ def quiet() -> Iterator[None]:
     try:
         yield
     finally:
+        logging.disable()  # the responses that killed nodes were streaming fail when collected
         gc.collect()
         logging.disable(logging.NOTSET)
         if collecting:
@@ -553,7 +554,10 @@ def simulate(plan: Plan) -> Outcome:
     work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.limits.small_entries else {}
     forgetful = mock.patch.object(registries, "RELEASED_KEPT", RELEASED_KEPT)
     with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
-        run = Simulation(plan)
-        workers = run.tasks.patches() if plan.real_worker else contextlib.nullcontext()
-        with workers, scaled_writes(plan.limits.archive_buffer_bytes):
-            return run.run()
+        return _run(Simulation(plan))
+
+
+def _run(run: Simulation) -> Outcome:
+    workers = run.tasks.patches() if run.plan.real_worker else contextlib.nullcontext()
+    with workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
+        return run.run()

@@ -23,6 +23,7 @@ from support.sim.plans import Plan
 from timeball.client import Worker
 from timeball.client.errors import (
     Conflict,
+    NotCaughtUp,
     NotFound,
     OutcomeUnknown,
     Overloaded,
@@ -147,9 +148,10 @@ class TaskWorkload:
         while execution_id in self._reading:
             try:
                 async for entry in self._client.stream(execution_id, STREAM, after=reader.position):
-                    reader.received(entry)
+                    if mistake := reader.received(entry):
+                        self.around.violated(mistake)
                 mistake = reader.mistake()
-            except _TEMPORARY:
+            except (*_TEMPORARY, NotCaughtUp):
                 continue
             except NotFound as error:  # retention may have removed the execution, and no more
                 self.checker.counts["streams gone"] += 1
