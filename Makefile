@@ -172,7 +172,7 @@ lint: $(TOOLS) $(NODE_TOOLS)
 
 types: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/mypy
-	for example in django fastapi flask; do MYPYPATH=examples/$$example $(BIN)/mypy examples/$$example || exit; done
+	for example in agent django fastapi flask; do MYPYPATH=examples/$$example $(BIN)/mypy examples/$$example || exit; done
 	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
 	$(NODE_BIN)/tsc
 

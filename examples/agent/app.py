@@ -1,6 +1,7 @@
 """A page that starts the agent, shows its words as they come, and asks for its approvals."""
 
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 from fastapi import FastAPI, Header
@@ -13,7 +14,7 @@ app = FastAPI()
 
 
 @app.get("/")
-def page():
+def page() -> FileResponse:
     """Serve the page."""
     return FileResponse(Path(__file__).with_name("index.html"))
 
@@ -31,14 +32,15 @@ async def approve(job_id: str, approved: bool) -> None:
 
 
 @app.get("/research/{job_id}/output")
-async def output(job_id: str, last_event_id: str = Header("")):
+async def output(job_id: str, last_event_id: str = Header("")) -> StreamingResponse:
     """Relay the stream. A browser that reconnects sends its position."""
     reader = (await research.ajob(job_id)).stream("output", str | dict, after=last_event_id)
 
-    async def frames():
+    async def frames() -> AsyncIterator[str]:
         async for item in reader:
             data = {"keep": item.keep} if isinstance(item, Discard) else item
             yield f"id: {reader.position}\ndata: {json.dumps(data)}\n\n"
         yield "event: end\ndata: {}\n\n"
 
-    return StreamingResponse(frames(), media_type="text/event-stream")
+    unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for proxies
+    return StreamingResponse(frames(), headers=unbuffered, media_type="text/event-stream")

@@ -1,6 +1,8 @@
 """A research agent that survives its worker: each call of the model or a tool is a checkpoint."""
 
 import os
+from collections.abc import Callable
+from typing import Any
 
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, ExternalToolset, Tool
 from pydantic_ai.messages import (
@@ -9,6 +11,7 @@ from pydantic_ai.messages import (
     PartStartEvent,
     TextPart,
     TextPartDelta,
+    ToolCallPart,
 )
 from pydantic_ai.models.wrapper import WrapperModel
 from scripted import model as scripted_model
@@ -21,7 +24,7 @@ app = App("agent")
 class DurableModel(WrapperModel):
     """Stores each response, so a replay does not pay for it again, and streams its text."""
 
-    async def request(self, messages, settings, parameters):
+    async def request(self, messages: list[Any], settings: Any, parameters: Any) -> Any:
         """Return the stored response to these messages, or ask the model."""
         run = current_execution()
 
@@ -50,7 +53,7 @@ def publish(report: str) -> str:
     return f"published {len(report)} characters as {key}"
 
 
-TOOLS = {"search": search, "publish": publish}
+TOOLS: dict[str, Callable[..., str]] = {"search": search, "publish": publish}
 
 agent = Agent(
     DurableModel(os.environ.get("AGENT_MODEL") or scripted_model),
@@ -61,7 +64,7 @@ agent = Agent(
 )
 
 
-async def call_tool(call) -> str:
+async def call_tool(call: ToolCallPart) -> Any:
     """Call a tool once. While it waits for an approval, the task needs no worker."""
     run, name = current_execution(), call.tool_name
     if name == "publish":

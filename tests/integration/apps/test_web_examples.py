@@ -10,8 +10,11 @@ from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
+import pytest
+
 from support.building import ROOT
-from timeball.client import SyncClient
+from timeball.bench.ui.browser import chromium
+from timeball.client import Client, SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
 BIN = Path(sys.executable).parent
@@ -96,55 +99,32 @@ def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, 
 REPORT = "The Moon pulls on the oceans, and so most coasts have two high tides a day. " * 3
 
 
-class Page:
-    """Does what the script of the agent's page does."""
-
-    def __init__(self, url):
-        self.url, self.position, self.items, self.discards = url, "", [], []
-
-    def read_until(self, condition):
-        request = Request(self.url, headers={"Last-Event-ID": self.position})
-        with build_opener(ProxyHandler({})).open(request, timeout=90) as response:
-            for line in response:
-                field, _, text = line.decode().rstrip("\n").partition(": ")
-                if field == "event":
-                    return
-                if field == "id":
-                    self.position = text
-                elif field == "data":
-                    self._take(json.loads(text))
-                    if condition(self.items):
-                        return
-
-    def _take(self, item):
-        if isinstance(item, dict) and "keep" in item:
-            self.discards.append(item["keep"])
-            del self.items[item["keep"] :]
-        else:
-            self.items.append(item)
-
-
-def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, shared_cluster):
+@pytest.mark.asyncio(loop_scope="session")
+async def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, shared_cluster):
     [port], options = free_ports(1), {"cwd": EXAMPLES / "agent", "AGENT_MODEL": ""}
     work = (BIN / "timeball", "worker", "tasks", "--lease", "3s")
     worker = start(*work, **options)
     wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", **options))
-    _, job_id = fetch(port, "/research?topic=tides", b"")
-    page = Page(f"http://127.0.0.1:{port}/research/{job_id}/output")
+    async with chromium() as browser, Client(shared_cluster.urls) as client:
+        page = await browser.new_page()
+        page.set_default_timeout(90_000)
+        await page.goto(f"http://127.0.0.1:{port}/")
+        await page.get_by_label("Topic").fill("<b>tides</b>")
+        async with page.expect_response("**/research?*") as started:
+            await page.get_by_role("button", name="Research").click()
+        job_id = await (await started.value).json()
 
-    page.read_until(lambda items: len(items) >= 3)
-    worker.kill()
-    start(*work, **options)
-    page.read_until(lambda items: items[-1:] == [{"approve": "publish"}])
-    assert fetch(port, f"/research/{job_id}/approval?approved=true", b"")[0] == 200
-    page.read_until(lambda _: False)
+        await page.get_by_text("The Moon").wait_for()
+        worker.kill()
+        start(*work, **options)
+        await page.get_by_role("button", name="Yes").click()
+        await page.get_by_text("Published.").wait_for()
 
-    assert "".join(page.items[:-2]) == f"Searching. {REPORT}"
-    assert page.items[-2:] == [{"approve": "publish"}, "Published. "]
-    assert page.discards in ([1], [])  # a slow test may kill the worker only after the report
-    with SyncClient(shared_cluster.urls) as client:
-        assert client.wait(job_id, wait_ms=30_000).result == "Published. "
-        steps = [one.name.split()[0] for one in client.checkpoints(job_id) if one.name[0] != "$"]
+        text = await page.locator("#text").text_content()
+        assert text == f"Searching for <b>tides</b>. {REPORT}Published. "
+        assert (await client.wait(job_id, wait_ms=30_000)).result == "Published. "
+        names = [one.name async for one in client.checkpoints(job_id)]
+    steps = [name.split()[0] for name in names if name[0] != "$"]
     assert steps == ["model", "search", "model", "approval", "publish", "model"]
 
 
