@@ -285,6 +285,23 @@ class Recorder:
             chosen = [self.with_id(declare), self.configure(), operations.ServeQueues([queue])]
             self.apply(self.entries[-1][0] + 1, chosen)
 
+    def record_large_values(self) -> None:
+        """Append entries in which one execution fills its table with the largest values."""
+        rng, size = self.rng, durable.MAX_VALUE_BYTES
+
+        def append(operation: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, [operation])
+
+        append(CreateJobs("", [NewJob("large", blob(rng, size))]))
+        (execution,) = self.machine.list_executions(queue="large", limit=1).items
+        append(Claim("w0", "", 5_000, [(execution.job.id, execution.nominal_ms)]))
+        for number in range(16):
+            kind, value = durable.CheckpointKind.VALUE, blob(rng, size)
+            write = durable.CheckpointWrite(*self.tokens[-1], f"c{number}", kind, value)
+            append(operations.WriteCheckpoints([write]))
+        assert execution.table is not None
+        assert len(execution.table.checkpoints) == 15
+
     def record_durable_tasks(self, count: int) -> None:
         """Append entries in which the executions write checkpoints, wait and call children."""
         rng, active = self.rng, QueueChange("active", 0, 0, RateLimit(0, 0, 0))
@@ -811,6 +828,7 @@ def main() -> None:
     recorder.record_durable_tasks(DURABLE_ENTRIES)
     recorder.record_shared_settings(20)
     recorder.record_declared_queues(30)
+    recorder.record_large_values()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)
