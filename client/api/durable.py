@@ -177,7 +177,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             while len(results) < len(items):  # a response may cover only the start of its batch
                 batch, _ = next(encode_batches(items[len(results) :]))
                 body = encode_request({"items": batch})
-                call = lease_call("/v1/executions/checkpoint", messages.CheckpointResults, body)
+                path, prefer = "/v1/executions/checkpoint", messages.PREFER_STORED
+                call = lease_call(path, messages.CheckpointResults, body, prefer)
                 results += (await self._call(call, timeout_ms)).results
         return results
 

@@ -39,8 +39,9 @@ from timeball.cluster.api.errors import (
     refusal_error,
     require_durable_tasks,
 )
+from timeball.cluster.api.handler import claim_preferences
 from timeball.cluster.api.parsing.jobs import JobParser, weight_of
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
 from timeball.cluster.services.node import all_results
@@ -88,6 +89,7 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
     summary="Create checkpoints, or get the stored ones (batch)",
     permission=permissions.WORK,
     body=messages.CheckpointWrites,
+    parameters=(prefer("`values=stored`: accept references to the object store."),),
     replies={200: Reply(messages.CheckpointResults, "One result per item, in order.")},
     problems=(Conflict,),
 )
@@ -305,11 +307,18 @@ def _render_write(
         return messages.CheckpointResult(shown_id, verdict, status)
     if _is_new_value(outcome):
         stored = replace(stored, value=b"")
+    elif messages.ENCODED_REFERENCE in stored.value and not _loads_values(call):
+        problem = Conflict(messages.CANNOT_LOAD).problem()
+        return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
     form = call.request.response_format
     checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms)
     return messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )
+
+
+def _loads_values(call: Call) -> bool:
+    return claim_preferences(call.request.headers.get("prefer", "")).loads_values
 
 
 def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:

@@ -107,9 +107,11 @@ class _PendingClaim(Deferred):
         job_id, values = execution.job.id, [payload_of(execution)]
         if execution.table is not None:
             values += [each.value for each in execution.table.checkpoints.values()]
-        if step := self._services.state.workflows.steps_by_job.get(job_id):
+        step = self._services.state.workflows.steps_by_job.get(job_id)
+        if step is not None:
             parents, _ = parents_page(step[0], step[1], None, sys.maxsize, sys.maxsize)
-            values += [end.result for at, place in parents if (end := at.ends[place]) is not None]
+            ends = [subgraph.ends[place] for subgraph, place in parents]
+            values += [end.result for end in ends if end is not None]
         if not any(messages.ENCODED_REFERENCE in value for value in values):
             return False
         failure = operations.Failure(

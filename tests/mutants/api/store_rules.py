@@ -115,6 +115,14 @@ RULES = (
         ["test_a_worker_that_cannot_load_references_gets_none"],
     ),
     Mutant(
+        "store-gives-a-stored-message-to-any-worker",
+        "A write returns a reference only to a worker that can load it.",
+        "cluster/api/durable/checkpoints.py::_render_write",
+        "not _loads_values(call)",
+        "False",
+        ["test_such_a_worker_is_refused_a_stored_message"],
+    ),
+    Mutant(
         "store-counts-an-outage-as-a-timeout",
         "An outage of the store does not repeat a finished function.",
         "client/worker/heartbeats.py::LeaseKeeper.timeout_paused",

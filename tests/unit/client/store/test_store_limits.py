@@ -200,3 +200,16 @@ async def test_a_worker_that_cannot_load_references_gets_none(store, kind):
         [dead] = [each async for each in client.executions(state="dead")]
         view = await client.execution(dead.execution_id)
         assert "upgrade the worker" in view.attempts[-1].message
+
+
+async def test_such_a_worker_is_refused_a_stored_message(store):
+    async with running() as (_, client):
+        job = await client.create()
+        [held] = (await client.claim(worker="old")).executions
+        await client.send_message(job.execution_id, "notes", LARGE)
+        write = CheckpointWrite(held.execution_id, held.token, "notes", "receive")
+        path, kind = "/v1/executions/checkpoint", messages.CheckpointResults
+        [refused] = (await without_preference(client, path, kind, {"items": [write]})).results
+        assert (refused.verdict, refused.checkpoint) == ("refused", None)
+        [result] = await client.write_checkpoints([write])
+        assert await client.load(result.checkpoint.value) == LARGE
