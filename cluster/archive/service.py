@@ -198,6 +198,8 @@ class ArchiveService(Archive):
         """Return the time by which records expire; 0 while a queue's limit may be out of date."""
         if not self._is_current() or self.feed.index < self.feed.stored_index:
             return 0
+        if not self._state.log_time_ms:  # in a new cluster, ageing would begin in 1970
+            return 0
         now = self._clock()
         before_ms, before = self._aged or (self._state.log_time_ms, self._created)
         now_ms = min(self._wall_clock_ms(), before_ms + int((now - before) * 1_000 * MAX_AGEING))

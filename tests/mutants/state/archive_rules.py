@@ -227,6 +227,14 @@ RULES = (
         ["test_a_clock_that_jumps_ahead_does_not_erase_the_archive"],
     ),
     Mutant(
+        "new-archive-never-ages",
+        "Ageing begins only once the log has a time.",
+        f"{SERVICE}._expiry_time",
+        "if not self._state.log_time_ms:",
+        "if False:",
+        ["test_records_expire_on_a_node_that_wrote_before_the_log_had_a_time"],
+    ),
+    Mutant(
         "archive-keeps-entries-that-were-cut",
         "After a recovery the archive forgets entries whose indexes are used again.",
         f"{WRITER}.adopt",

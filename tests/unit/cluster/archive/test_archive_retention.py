@@ -1,5 +1,6 @@
 """What the archive deletes, by age, by size and for a full disk."""
 
+import asyncio
 import os
 from types import SimpleNamespace
 
@@ -112,6 +113,20 @@ async def test_a_clock_that_jumps_ahead_does_not_erase_the_archive(tmp_path):
         cluster.set_all(365 * DAY_MS)
         holds += await cluster.run(1)
         assert await cluster.found() == holds
+
+
+@virtual
+async def test_records_expire_on_a_node_that_wrote_before_the_log_had_a_time(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc", settings="keep_ms = 60000") as cluster:
+        groups = [node.group for node in cluster.nodes.values()]
+        while not all(group.state.log_time_ms for group in groups):
+            await asyncio.gather(*(group.archive.try_to_catch_up() for group in groups))
+            await asyncio.sleep(0.001)
+        await cluster.run(2)
+        await cluster.complete()
+        assert [len(await cluster.found(name)) for name in "abc"] == [2, 2, 2]
+        await asyncio.sleep(70)
+        assert [await cluster.found(name) for name in "abc"] == [[], [], []]
 
 
 @virtual
