@@ -203,20 +203,23 @@ def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
 
 def _reply(reply: Reply, schemas: _Schemas, *, idempotent: bool) -> dict[str, Any]:
     names = ("Timeball-Applied-Index", *reply.headers, *([IDEMPOTENT] if idempotent else []))
-    if reply.message is None:
+    if reply.media_type == EVENT_STREAM:
+        frame = _frame(schemas.of(reply.message) if reply.message else None)
+        content = {EVENT_STREAM: {"schema": frame}}
+    elif reply.message is None:
         kind = "object" if reply.media_type == CONTENT_TYPES["json"] else "string"
         content, names = {reply.media_type: {"schema": {"type": kind}}}, reply.headers
-    elif reply.media_type == EVENT_STREAM:
-        content = {EVENT_STREAM: {"schema": _frame(schemas.of(reply.message))}}
     else:
         content = {media: {"schema": schemas.of(reply.message)} for media in CONTENT_TYPES.values()}
     headers = {"headers": _headers(*names)} if names else {}
-    return {"description": reply.description, **headers, "content": content}
+    body = {} if "" in content else {"content": content}
+    return {"description": reply.description, **headers, **body}
 
 
-def _frame(schema: dict[str, Any]) -> dict[str, Any]:
+def _frame(schema: dict[str, Any] | None) -> dict[str, Any]:
     """Describe one frame of a stream. A frame without data only reports the current position."""
-    data = {"type": "string", "contentMediaType": "application/json", "contentSchema": schema}
+    content = {"contentMediaType": "application/json", "contentSchema": schema} if schema else {}
+    data = {"type": "string", **content}
     return {"type": "object", "properties": {"id": {"type": "string"}, "data": data}}
 
 

@@ -97,22 +97,21 @@ class Position(NamedTuple):
     problems=(NotFound, NotAcceptable, NotCaughtUp),
 )
 async def read_stream(call: Call) -> Response:
-    if call.request.headers.get(events.LAST_EVENT_ID) == _END:
-        return Response(204)
     return await events.open_stream(call, _open)
 
 
-async def _open(call: Call, follow: bool) -> Body:
+async def _open(call: Call, follow: bool) -> Body | None:
     if not re.fullmatch(messages.STREAM_NAME, call.request.parameters["stream"]):
         raise NotFound.at("stream", "a name has 1 to 100 letters, digits and characters of `_.:-`")
     last = call.request.headers.get(events.LAST_EVENT_ID, "")
-    field, text = (events.LAST_EVENT_ID, last) if last else ("after", call.query.get("after", ""))
-    if (found := re.fullmatch(_POSITION, text)) is None:
-        raise InvalidRequest.at(field, f"expected the id of a frame, got {text[:50]!r}")
+    field, position = "after", _parse_position("after", call.query.get("after", ""))
+    if last not in ("", _END):
+        field, position = events.LAST_EVENT_ID, _parse_position(events.LAST_EVENT_ID, last)
     is_packed = call.query.choice("encoding", ("json", "msgpack")) == "msgpack"
-    position = Position(int(found[1] or 0), int(found[2] or 0))
     reader = _Reader(call, position, base64.b64encode if is_packed else _as_json)
     await call.wait_until_fresh()
+    if last == _END:
+        return None
     try:
         await reader.check_position(field)
     except NotFound:  # this node may be behind the one that the client has read from
@@ -123,6 +122,12 @@ async def _open(call: Call, follow: bool) -> Body:
         raise Overloaded(detail, retry_after_ms=RETRY_MS)
     call.request.long_poll = True  # even without `follow`, so that a stalled client can be dropped
     return Body(reader.parts(follow), lambda: None)
+
+
+def _parse_position(field: str, text: str) -> Position:
+    if (found := re.fullmatch(_POSITION, text)) is None:
+        raise InvalidRequest.at(field, f"expected the id of a frame, got {text[:50]!r}")
+    return Position(int(found[1] or 0), int(found[2] or 0))
 
 
 class _Reader:

@@ -203,8 +203,10 @@ async def follow_events(call: Call) -> Response:
     return await open_stream(call, _open)
 
 
-async def open_stream(call: Call, start: Callable[[Call, bool], Awaitable[Stream]]) -> Response:
-    """Respond with Server-Sent Events. `start` gets the parameter `follow`."""
+async def open_stream(
+    call: Call, start: Callable[[Call, bool], Awaitable[Stream | None]]
+) -> Response:
+    """Respond with Server-Sent Events. `start` gets `follow`, and returns None after the end."""
     request = call.request
     if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
         raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
@@ -216,6 +218,8 @@ async def open_stream(call: Call, start: Callable[[Call, bool], Awaitable[Stream
         if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
             raise
         return _reconnect_later(call, as_timeball_error(error))
+    if stream is None:
+        return Response(204, headers=_headers(call.services))
     return Response(200, content_type=EVENT_STREAM, headers=_headers(call.services), stream=stream)
 
 
