@@ -316,9 +316,10 @@ class LoadRun:
             await self._preloaded(start_ms)
         if hold_workers_ms:
             await _sleep_until(start_ms + hold_workers_ms)
+        go_ms = wall_ms()  # first, or the workers might finish before it
         for generator in self._workers:
             generator.go(start_ms)
-        return wall_ms()
+        return go_ms
 
     async def _preloaded(self, start_ms: int) -> None:
         """Wait until everything is submitted; raises WorkloadFailed when that took too long."""
