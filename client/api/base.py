@@ -323,6 +323,6 @@ async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator
 
 
 def log_warnings(texts: list[str]) -> None:
-    """Log the warnings of a write that has taken effect, which must not raise."""
+    """Log the warnings of a request that has succeeded, which must not raise."""
     for text in texts:
         logging.getLogger("timeball.client").warning("%s", text)

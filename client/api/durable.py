@@ -9,10 +9,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.api.base import segment
+from timeball.client.api.base import log_warnings, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.older_servers import needing_durable_tasks
@@ -24,6 +24,10 @@ _PAGE_TYPES: dict[str, Any] = {
     "checkpoints": messages.CheckpointList,
     "messages": messages.MessageList,
 }
+_TRUNCATED = (
+    "the last items were dropped, because an execution has at most 100 streams, with 100,000 items "
+    "and 8 MiB in total; let the task write fewer items, restart, or continue in another job"
+)
 
 
 class DurableCalls(LeaseCalls, ExecutionCalls):
@@ -123,7 +127,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             yield one
 
     async def stream(
-        self, execution_id: str, name: str, *, after: str = "", follow: bool = True
+        self, execution_id: str, name: str, *, after: str | None = None, follow: bool = True
     ) -> AsyncGenerator[messages.StreamEntry, None]:
         """Iterate over a stream of an execution, until that ends. `job.stream` adds the types.
 
@@ -141,7 +145,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             TooLarge: After the last item, if later ones were dropped at a limit.
         """
         execution_id = await self._execution_id(execution_id)
-        query = {"after": after, "follow": "true" if follow else "false", "encoding": "msgpack"}
+        query = {"after": after or "", "follow": str(bool(follow)).lower(), "encoding": "msgpack"}
         if self.read_your_writes and self.seen_index:
             query["min_index"] = str(self.seen_index)
         while True:
@@ -151,7 +155,13 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
                 with needing_durable_tasks("streams"):
                     async with aclosing(following) as entries:
                         async for entry in entries:
-                            yield entry
+                            if isinstance(entry, messages.StreamEntry):
+                                yield entry
+                            elif entry.truncated:
+                                raise TooLarge(_TRUNCATED)
+                            elif others := ", ".join(entry.other_streams):
+                                ended = f"execution {execution_id} has ended without the stream"
+                                log_warnings([f"{ended} {name!r}; it has: {others}"])
                 return
             except NotFound as error:
                 if not (execution_id := error.replaced_by):

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Any, TypeVar
+from urllib.parse import quote
 
 import msgspec
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ Item = TypeVar("Item", bound=messages.Request)
 _MAX_TRANSFERS = 8
 _MAX_REMEMBERED = 10_000
 _SEARCH_MS = 3_600_000
+_WARNING_INTERVAL_MS = 30_000
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
 _threads = PerProcess(partial(ThreadPoolExecutor, _MAX_TRANSFERS, "timeball-store"))
 
@@ -52,6 +54,8 @@ class StoreCalls(BaseClient):
     """Whether a `SyncClient` steps it, so that it must not suspend."""
     _lacks_store = False
     """Whether the cluster has said that it has no default store."""
+    _quiet_until_ms: int | None = None
+    """Until then, failed transfers are not logged again."""
     _on_store: Callable[[Store], None] | None = None
     """A worker learns here that it uses a store."""
 
@@ -69,7 +73,10 @@ class StoreCalls(BaseClient):
             return value
         if digest := references.target_of(value)[0]:
             if (store := await self._find_store()) is None:
-                raise errors.StoredValueLost(f"a value is in an object store: {HOW_TO_SET}")
+                raise errors.StoredValueLost(
+                    "the value is not lost, but it is in an object store, and this process has "
+                    f"none: {HOW_TO_SET}, the same as where the value was written"
+                )
             value = await self._transfer(store, lambda: msgspec.msgpack.decode(store.read(digest)))
         literal = references.target_of(value)[1] if is_reference(value) else None
         return value if literal is None else msgspec.msgpack.decode(literal)
@@ -217,7 +224,7 @@ class StoreCalls(BaseClient):
         if is_test or (is_development and not self._lacks_store):
             info = await self._usable_info()
             if info is not None and info.directory:
-                store = open_store(info.directory)
+                store = open_store(f"file://{quote(info.directory)}")
             self._lacks_store = store is None and not is_test
         if store is not None and self._on_store is not None and not is_test:
             self._on_store(store)
@@ -251,10 +258,19 @@ class StoreCalls(BaseClient):
                 return await asyncio.get_running_loop().run_in_executor(_threads.get(), work)
             except OSError as error:
                 pause_ms = max(policy.backoff.draw_ms(failures, policy.rng), 1)
-                if not retries or policy.now_ms() + pause_ms >= by_ms:
-                    raise errors.Unavailable(f"the store {store.name} failed: {error}") from None
+                failure = errors.Unavailable(f"the store {store.name} failed: {error}")
+            if not retries or policy.now_ms() + pause_ms >= by_ms:
+                raise failure
+            self._warn_of_retry(failure)
             failures += 1
             await self._transport.drive(pausing(pause_ms))
+
+    def _warn_of_retry(self, error: errors.TimeballError) -> None:
+        """Log a failure at once, but only one in an interval, however many transfers wait."""
+        now_ms = self._policy.now_ms()
+        if self._quiet_until_ms is None or now_ms >= self._quiet_until_ms:
+            self._quiet_until_ms = now_ms + _WARNING_INTERVAL_MS
+            log.warning("retrying the transfer of a large value: %s", error)
 
 
 def holds_values(item: object) -> bool:
@@ -280,7 +296,7 @@ async def persistently(
         except (errors.InvalidRequest, errors.StoredValueLost, *errors.ACCESS_ERRORS):
             raise
         except errors.TimeballError as error:
-            log.warning("a large value has not been transferred yet: %s", error)
+            client._warn_of_retry(error)
         await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
         failures += 1
         check()

@@ -90,7 +90,10 @@ class StreamWriter:
                 "the name of a stream has 1 to 100 letters, digits and characters of '_.:-', and "
                 f"starts with a letter or digit; got {stream!r:.80}"
             )
-        packed = _pack(value, value_type)
+        try:
+            packed = _pack(value, value_type)
+        except InvalidRequest as error:
+            self._decision.fail(f"an item of stream {stream!r} cannot be stored: {error}")
         self._context.raise_if_lost()
         if not checkpoint and EXECUTION.get(None) is None:
             checkpoint = self._only_running()

@@ -207,8 +207,8 @@ class DurableMethods:
             value_type: As in `Client.send_message`.
 
         Raises:
-            InvalidRequest: The value would not arrive as it is, or is too large.
-            CheckpointError: The cluster is too old for streams.
+            CheckpointError: The value would not arrive as it is or is too large, or the cluster is
+                too old for streams.
         """
         self.start_durable().write(stream, value, value_type)
 

@@ -57,6 +57,8 @@ class StreamEnd(Answer, frozen=True, omit_defaults=True):
     state: ExecutionStateName
     truncated: bool = False
     """The execution's streams had reached a limit, so its last items were dropped."""
+    other_streams: tuple[str, ...] = ()
+    """If the execution has never written this stream: those that it has."""
 
 
 class StreamEntry(Answer, frozen=True):

@@ -45,7 +45,7 @@ class Directory:
     def __init__(self, root: Path) -> None:
         self._root = root
         with suppress(OSError):  # each use reports it
-            root.mkdir(parents=True, exist_ok=True)
+            root.mkdir(exist_ok=True)  # a missing parent may be a volume that is not mounted
 
     def put(self, key: str, data: memoryview) -> None:
         path = self._root / key
@@ -73,6 +73,8 @@ class Directory:
         return memoryview((self._root / key).read_bytes())
 
     def keys(self, folder: str = "") -> Iterator[str]:
+        if not self._root.parent.exists():
+            raise OSError(f"the directory {self._root.parent} does not exist: mount or create it")
         for each in [folder] if folder else os.listdir(self._root):
             try:
                 names = os.listdir(self._root / each) if each != "lost+found" else []

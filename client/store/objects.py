@@ -65,24 +65,30 @@ class Store:
     """
 
     def __init__(self, setting: str) -> None:
-        url = urlsplit(setting)
-        is_url = "://" in setting
-        options = dict(parse_qsl(url.query, keep_blank_values=True)) if is_url else {}
-        self.name = setting.partition("?")[0] if is_url else setting
+        name, _, query = setting.partition("?")
+        url, options = urlsplit(name), dict(parse_qsl(query, keep_blank_values=True))
+        self.name = name
         """Without the options, which may hold a secret."""
         self.keep_ms = _parse_keep(options.pop("keep", None))
         self.backend: Backend
-        if not is_url:
-            self.backend = Directory(Path(setting).expanduser().absolute())
+        if name and not (url.scheme or "://" in name or options):
+            self.backend = Directory(Path(name).expanduser().absolute())
         elif url.scheme in _BUCKETS and url.netloc and "@" not in url.netloc:
             self.backend = Bucket(self.name, options)
-        elif url.scheme == "file" and not (url.netloc or options):
+        elif url.scheme == "file" and url.path.startswith("/") and not (url.netloc or options):
             self.backend = Directory(Path(unquote(url.path)))
         else:
             raise ValueError(
                 "a store is a directory, file:///PATH, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
                 "az://CONTAINER/PREFIX; a directory has no option except keep"
             )
+
+    def probe(self) -> None:
+        """List, write and delete an empty object."""
+        folder = f"probe-{secrets.token_hex(8)}"
+        list(self.backend.keys(folder))
+        self.backend.put(f"{folder}/empty", memoryview(b""))
+        self.backend.delete(f"{folder}/empty")
 
     def write(self, digest: bytes, data: memoryview | None, info: StoreInfo) -> int:
         """See to it that the cluster has a recent copy of a value, and return its `until_ms`.

@@ -26,6 +26,7 @@ from timeball.client.destination import (
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
+    AttemptView,
     ExecutionView,
     JobCreated,
     MessageSent,
@@ -63,7 +64,7 @@ class TaskFailed(Exception):
     def __init__(self, task: str, execution: ExecutionView) -> None:
         super().__init__(task, execution)
         self.execution = execution
-        last = next((each for each in reversed(execution.attempts) if each.error_type), None)
+        last = _last_failure(execution)
         self.error_type = last.error_type if last else ""
         self.message = last.message if last else ""
         self.traceback = last.backtrace if last else ""
@@ -78,14 +79,20 @@ class TaskFailed(Exception):
         return f"{text}\n\nIn the worker:\n{self.traceback.rstrip()}" if self.traceback else text
 
 
+def _last_failure(execution: ExecutionView) -> AttemptView | None:
+    return next((each for each in reversed(execution.attempts) if each.error_type), None)
+
+
 def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
     """Return an execution's decoded result. Raises `TaskFailed`, or TimeoutError if unfinished."""
     if execution.state not in ENDED:
         state = "suspended" if execution.waiting_for else execution.state
+        last = _last_failure(execution)
+        cause = f"; its last error was {last.error_type}: {last.message}" if last else ""
         raise TimeoutError(
             f"task {task!r} ({execution.execution_id}) has not finished: its state is "
             f"{state!r} in queue {execution.queue!r}, with "
-            f"{execution.attempts_used} of {execution.max_attempts} attempts used"
+            f"{execution.attempts_used} of {execution.max_attempts} attempts used{cause}"
         )
     if execution.state != "succeeded":
         raise TaskFailed(task, execution)
@@ -214,14 +221,14 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
 
     @overload
     def stream(
-        self, name: str, item_type: type[T], /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: type[T], /, *, after: str | None = None, follow: bool = True
     ) -> SyncStreamReader[T]: ...
     @overload
     def stream(
-        self, name: str, item_type: Any = ..., /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: Any = ..., /, *, after: str | None = None, follow: bool = True
     ) -> SyncStreamReader[Any]: ...
     def stream(
-        self, name: str, item_type: Any = Any, /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: Any = Any, /, *, after: str | None = None, follow: bool = True
     ) -> SyncStreamReader[Any]:
         """Iterate over what the task passes to `write`, until the job ends in any state.
 
@@ -279,14 +286,14 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
 
     @overload
     def stream(
-        self, name: str, item_type: type[T], /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: type[T], /, *, after: str | None = None, follow: bool = True
     ) -> StreamReader[T]: ...
     @overload
     def stream(
-        self, name: str, item_type: Any = ..., /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: Any = ..., /, *, after: str | None = None, follow: bool = True
     ) -> StreamReader[Any]: ...
     def stream(
-        self, name: str, item_type: Any = Any, /, *, after: str = "", follow: bool = True
+        self, name: str, item_type: Any = Any, /, *, after: str | None = None, follow: bool = True
     ) -> StreamReader[Any]:
         """Like `SyncTaskJob.stream`, for ``async for``."""
         return StreamReader(self._locate, name, item_type, after, follow)

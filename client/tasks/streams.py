@@ -17,8 +17,10 @@ Locate = Callable[[], Coroutine[Any, Any, tuple[Any, str]]]
 
 
 class _Reader(Generic[T]):
-    def __init__(self, locate: Locate, name: str, kind: Any, after: str, follow: bool) -> None:
-        self.position = after
+    def __init__(
+        self, locate: Locate, name: str, kind: Any, after: str | None, follow: bool
+    ) -> None:
+        self.position = after or ""
         self._locate = locate
         self._name = name
         self._type = ValueType(kind)

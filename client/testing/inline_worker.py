@@ -134,8 +134,9 @@ class InlineWorker:
                 return reply
             if not (self._rules.immediate or self._running):
                 raise AssertionError(
-                    "the test waits for the result of a job that has only been recorded: call "
-                    "run_due() or run_until_idle() first, or use ImmediateCluster"
+                    "the test waits for the result or a stream of a job that has only been "
+                    "recorded: call run_due() or run_until_idle() first, or use ImmediateCluster; "
+                    "to read what a stream has so far, pass follow=False"
                 )
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)

@@ -35,10 +35,6 @@ SILENCE_MS = 15_000
 MAX_FRAME_BYTES = 2 * 1024 * 1024
 """More than the largest item of a stream, in Base64."""
 EVENT_STREAM = "text/event-stream"
-_TRUNCATED = (
-    "the last items were dropped, because an execution has at most 100 streams, with 100,000 items "
-    "and 8 MiB in total; let the task write fewer items, restart, or continue in another job"
-)
 
 
 class ResponseStream(Protocol):
@@ -132,8 +128,8 @@ async def follow_events(
 
 async def follow_stream(
     transport: StreamTransport, policy: Policy, path: str, query: dict[str, str], timeout_ms: int
-) -> AsyncGenerator[StreamEntry, None]:
-    """Yield the entries of an execution's stream across reconnects, until it ends.
+) -> AsyncGenerator[StreamEntry | StreamEnd, None]:
+    """Yield the entries of an execution's stream across reconnects, and then its end.
 
     It prefers the leader, because a follower learns of a commit only with the next message.
     """
@@ -147,8 +143,7 @@ async def follow_stream(
                 for frame in frames.split(part):
                     if isinstance(entry := _entry(frame), StreamEnd):
                         await opened.read()  # the end of the response, which frees its connection
-                        if entry.truncated:
-                            raise errors.TooLarge(_TRUNCATED)
+                        yield entry
                         return
                     if entry is not None:
                         query["after"], empty_streams = entry.position, 0

@@ -122,7 +122,7 @@ def _count(lease: Lease, size: int) -> None:
 
 
 class Cleaner:
-    """Sweeps the store regularly, from when it is configured or first used."""
+    """Checks the store and then sweeps it regularly, from when it is configured or first used."""
 
     def __init__(self, client: Client) -> None:
         """Raises ValueError if the setting is invalid."""
@@ -140,6 +140,11 @@ class Cleaner:
         finally:
             client._on_store = None
         store = configured_store() or self._store.result()
+        try:
+            if await client._find_store() is store:
+                await client._transfer(store, store.probe, retries=False)
+        except TimeballError as error:
+            log.warning("jobs with large values will wait until the store is writable: %s", error)
         interval_ms = store.keep_ms // _SWEEPS_PER_KEEP
         await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
         while True:

@@ -1,16 +1,25 @@
-"""A page that starts the agent, shows its words as they come, and asks for its approvals."""
+"""A page that starts the agent, shows its words as they come, and asks for its approvals.
+
+Run `timeball dev`, `timeball worker tasks` and `uvicorn app:app`; see ../README.md.
+"""
 
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 from fastapi import FastAPI, Header
-from fastapi.responses import FileResponse, StreamingResponse
+from fastapi.responses import FileResponse, Response, StreamingResponse
 from tasks import research
 
-from timeball import Discard
+from timeball import Discard, TimeballError
 
 app = FastAPI()
+
+
+@app.exception_handler(TimeballError)
+def refuse(_request: object, error: TimeballError) -> Response:
+    """Respond with 404 to an unknown job, with 409 to a late approval, and so on."""
+    return Response(error.title, error.status)
 
 
 @app.get("/")
@@ -34,7 +43,9 @@ async def approve(job_id: str, approved: bool) -> None:
 @app.get("/research/{job_id}/output")
 async def output(job_id: str, last_event_id: str = Header("")) -> StreamingResponse:
     """Relay the stream. A browser that reconnects sends its position."""
-    reader = (await research.ajob(job_id)).stream("output", str | dict, after=last_event_id)
+    job = await research.ajob(job_id)
+    await anext(aiter(job.stream("output", after=last_event_id, follow=False)), None)  # checks it
+    reader = job.stream("output", str | dict, after=last_event_id)
 
     async def frames() -> AsyncIterator[str]:
         async for item in reader:

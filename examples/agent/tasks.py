@@ -5,14 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, ExternalToolset, Tool
-from pydantic_ai.messages import (
-    ModelMessagesTypeAdapter,
-    PartDeltaEvent,
-    PartStartEvent,
-    TextPart,
-    TextPartDelta,
-    ToolCallPart,
-)
+from pydantic_ai import messages as ai
 from pydantic_ai.models.wrapper import WrapperModel
 from scripted import model as scripted_model
 
@@ -32,14 +25,14 @@ class DurableModel(WrapperModel):
             async with self.wrapped.request_stream(messages, settings, parameters) as response:
                 async for event in response:
                     match event:
-                        case PartStartEvent(part=TextPart(content=text)):
+                        case ai.PartStartEvent(part=ai.TextPart(content=text)):
                             run.write("output", text)
-                        case PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+                        case ai.PartDeltaEvent(delta=ai.TextPartDelta(content_delta=text)):
                             run.write("output", text)
-            return ModelMessagesTypeAdapter.dump_json([response.get()])
+            return ai.ModelMessagesTypeAdapter.dump_json([response.get()])
 
         stored = await run.checkpoint(f"model {len(messages)}", ask)
-        return ModelMessagesTypeAdapter.validate_json(stored)[0]
+        return ai.ModelMessagesTypeAdapter.validate_json(stored)[0]
 
 
 def search(query: str) -> str:
@@ -64,7 +57,7 @@ agent = Agent(
 )
 
 
-async def call_tool(call: ToolCallPart) -> Any:
+async def call_tool(call: ai.ToolCallPart) -> Any:
     """Call a tool once. While it waits for an approval, the task needs no worker."""
     run, name = current_execution(), call.tool_name
     if name == "publish":

@@ -144,21 +144,25 @@ def stream(
     """
 
     async def print_items(client: Client) -> None:
-        reading = client.stream(execution_id, name, after=after or "", follow=follow)
+        reading = client.stream(execution_id, name, after=after, follow=follow)
+        is_mid_line = False
         async with aclosing(reading) as entries:
             async for entry in entries:
-                _print_entry(entry, cli.as_json)
+                if text := _format_entry(entry, cli.as_json, is_mid_line):
+                    click.echo(text, nl=False, err=bool(entry.discard) and not cli.as_json)
+                    is_mid_line = is_mid_line if entry.discard else not text.endswith("\n")
 
     cli.call(print_items)
 
 
-def _print_entry(entry: StreamEntry, as_json: bool) -> None:
+def _format_entry(entry: StreamEntry, as_json: bool, is_mid_line: bool) -> str:
     value = split_result(entry.value)[0]
     if as_json:
-        click.echo(msgspec.json.encode(StreamEntry(entry.position, value, entry.discard)))
-    elif entry.discard is not None:
-        click.echo(f"\n[discard: only the first {entry.discard.keep} items count]", err=True)
-    elif isinstance(value, str):
-        click.echo(re.sub(r"[^\n\t]+", lambda part: printable(part[0]), value), nl=False)
-    else:
-        click.echo(printable(output.compact(value)))
+        return (
+            msgspec.json.encode(StreamEntry(entry.position, value, entry.discard)).decode() + "\n"
+        )
+    if entry.discard is not None:
+        return f"\n[discard: only the first {entry.discard.keep} items count]\n"
+    if isinstance(entry.value, str):  # not bytes or a date, which travel with their type
+        return re.sub(r"[^\n\t]+", lambda part: printable(part[0]), entry.value)
+    return ("\n" if is_mid_line else "") + printable(output.compact(value)) + "\n"

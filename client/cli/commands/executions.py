@@ -145,6 +145,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         ("finished", view.finished_at),
         ("attempts", _describe_attempts(view)),
         ("result", None if view.result is None else output.abridged(view.result)),
+        *(("stream", f"{name}, length {count:,}") for name, count in (view.streams or {}).items()),
         *(("warning", text) for text in view.warnings),
     )
     if not view.attempts:

@@ -126,7 +126,7 @@ async def _open(call: Call, follow: bool) -> Body | None:
 
 def _parse_position(field: str, text: str) -> Position:
     if (found := re.fullmatch(_POSITION, text)) is None:
-        raise InvalidRequest.at(field, f"expected the id of a frame, got {text[:50]!r}")
+        raise InvalidRequest.at(field, f"expected a position of the stream, got {text[:50]!r}")
     return Position(int(found[1] or 0), int(found[2] or 0))
 
 
@@ -172,7 +172,7 @@ class _Reader:
                         yield self._frames(chunk)
                     sent_s = clock()
                 elif execution.state in TERMINAL:
-                    end = _end_frame(execution)
+                    end = _end_frame(execution, stream)
                     del execution, stream
                     yield end
                     return
@@ -228,9 +228,11 @@ class _Reader:
         )
 
 
-def _end_frame(execution: Execution) -> bytes:
+def _end_frame(execution: Execution, stream: Stream) -> bytes:
     streams = None if execution.table is None else execution.table.streams
-    end = messages.StreamEnd(execution_state(execution), streams is not None and streams.is_full)
+    is_full = streams is not None and streams.is_full
+    others = tuple(streams.by_name) if streams is not None and stream is _NO_STREAM else ()
+    end = messages.StreamEnd(execution_state(execution), is_full, others)
     return b"id: %b\nevent: end\ndata: %b\n\n" % (_END.encode(), msgspec.json.encode(end))
 
 

@@ -21,8 +21,8 @@ BIN = Path(sys.executable).parent
 EXAMPLES = ROOT / "examples"
 
 
-def fetch(port, path, body=None, content_type="application/json", method=None):
-    headers = {"Content-Type": content_type, "User": "ann"}
+def fetch(port, path, body=None, content_type="application/json", method=None, headers=()):
+    headers = {"Content-Type": content_type, "User": "ann", **dict(headers)}
     request = Request(f"http://127.0.0.1:{port}{path}", body, headers, method=method)
     try:
         with build_opener(ProxyHandler({})).open(request, timeout=60) as response:
@@ -126,6 +126,20 @@ async def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, sh
         names = [one.name async for one in client.checkpoints(job_id)]
     steps = [name.split()[0] for name in names if name[0] != "$"]
     assert steps == ["model", "search", "model", "approval", "publish", "model"]
+
+
+def test_the_agent_example_refuses_bad_requests(start, shared_cluster):
+    [port] = free_ports(1)
+    server = start(
+        BIN / "uvicorn", "app:app", f"--port={port}", cwd=EXAMPLES / "agent", AGENT_MODEL=""
+    )
+    wait_for_port(port, server)
+    job_id = fetch(port, "/research?topic=tides", method="POST")[1]
+    with SyncClient(shared_cluster.urls) as client:
+        client.cancel(job_id)
+    assert fetch(port, "/research/nothing/output")[0] == 404
+    assert fetch(port, f"/research/{job_id}/approval?approved=true", method="POST")[0] == 409
+    assert fetch(port, f"/research/{job_id}/output", headers={"Last-Event-ID": "junk"})[0] == 400
 
 
 def test_the_agent_example_has_under_200_lines():

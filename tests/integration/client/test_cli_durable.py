@@ -17,6 +17,7 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
+from timeball.client.values.value_types import encode_message
 
 
 @pytest.fixture
@@ -153,6 +154,7 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
         run = client.create(queue="cli-stream").execution_id
         [held] = client.claim(worker="w", queue="cli-stream", wait_ms=20_000).executions
         items = [StreamItem("out", value) for value in ("a\x1b[2J", "\tb\n", {"n": 1})]
+        items += [StreamItem("mixed", encode_message(value)) for value in ("text", b"\xff", None)]
         append = StreamAppend(1, items)
         client.write_checkpoints([CheckpointWrite(run, held.token, "$streams", append=append)])
         client.complete([Success(run, held.token)])
@@ -160,3 +162,5 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
     assert re.fullmatch(r'a[^\x1b]+2J\tb\n\{"n": ?1\}\n', cli(*follow))
     rest = json.loads(cli(*follow, "--after", "2-2", "--json"))
     assert (rest["position"], rest["value"]) == ("3-3", {"n": 1})
+    assert cli("execution", "stream", run, "mixed") == 'text\n"/w=="\nnull\n'
+    assert "mixed, length 3" in cli("execution", "get", run, "--consistency", "strong")

@@ -31,7 +31,7 @@ from timeball.client import (
 )
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
 from timeball.client.older_servers import needing_durable_tasks
-from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 
 DAY = timedelta(days=1)
 MINUTE = timedelta(minutes=1)
@@ -250,14 +250,41 @@ def test_a_blocking_reader_gets_typed_items_and_goes_on_from_a_position():
             list(job.stream("out", int))
 
 
-async def test_a_bad_name_or_item_is_refused_at_the_call():
+def test_a_reader_is_told_of_a_recorded_job_a_wrong_name_and_a_bad_position(caplog):
+    app = App("test")
+
+    @app.task
+    def greet() -> None:
+        write("hello")
+
+    with RecordingCluster(tasks=app) as cluster:
+        job = greet.enqueue()
+        with pytest.raises(AssertionError, match=r"a stream of a job .* run_until_idle"):
+            list(job.stream("out"))
+        cluster.run_until_idle()
+        reader = job.stream("out", after=None)
+        assert (reader.position, list(reader), list(reader)) == ("", ["hello"], [])
+        assert "without the stream" not in caplog.text
+        assert list(job.stream("otu")) == []
+        assert "without the stream 'otu'; it has: out" in caplog.text
+        with pytest.raises(InvalidRequest, match="expected a position"):
+            list(job.stream("out", after="junk"))
+
+
+@pytest.mark.parametrize("item", ["x" * MAX_PAYLOAD_BYTES, object()], ids=["large", "object"])
+async def test_an_item_that_cannot_be_stored_fails_the_job_at_once(item):
+    async def body(*_):
+        write(item)
+
+    with pytest.raises(TaskFailed, match="stream 'out' cannot be stored") as raised:
+        await follow(body)
+    assert raised.value.execution.attempts_used == 1
+
+
+async def test_a_bad_name_is_refused_at_the_call():
     async def body(run, _):
         with pytest.raises(ValueError, match="name of a stream"):
             run.write("a/b", 1)
-        with pytest.raises(InvalidRequest, match="in parts"):
-            write("x" * MAX_PAYLOAD_BYTES)
-        with pytest.raises(InvalidRequest):
-            write(object())
         write("fine")
 
     assert await follow(body) == ["fine"]

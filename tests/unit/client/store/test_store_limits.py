@@ -13,8 +13,10 @@ from support.tasks.large import double, echo_in_process
 from timeball.client import (
     InvalidRequest,
     Retry,
+    StoredValueLost,
     TaskFailed,
     TooLarge,
+    Unavailable,
     Workflow,
     current_execution,
     messages,
@@ -79,6 +81,35 @@ async def test_an_outage_does_not_count_towards_the_timeout(store, during):
         await store.start()
         assert await job.result() == LARGE + "result"
         assert calls == ["argument", "checkpoint", "message", "result"]
+
+
+async def test_an_outage_is_logged_at_once_and_then_once_in_30_seconds(store, caplog):
+    await store.kill()
+    async with running(echo) as (cluster, client):
+        await cluster.advance(seconds=1)
+        assert "will wait until the store is writable: the store file:" in caplog.text
+        submits = [echo.submit(client, LARGE + str(number)) for number in range(5)]
+        failures = asyncio.gather(*submits, return_exceptions=True)
+        for seconds in (1, 20):
+            await asyncio.sleep(seconds)
+            [line] = [text for text in caplog.messages if "retrying the transfer" in text]
+            assert "Not a directory" in line
+        assert {type(error) for error in await failures} == {Unavailable}
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(echo.submit(client, LARGE), 10)
+        assert caplog.text.count("retrying the transfer") == 2
+
+
+async def test_a_process_with_another_store_or_none_learns_the_cause(store, monkeypatch):
+    async with running(double) as (_, client):
+        later = double.with_options(delay=SOON, retry=Retry(max_attempts=20))
+        job = await later.submit(client, LARGE)
+        monkeypatch.setenv("TIMEBALL_STORE", str(store.root.with_name("other")))
+        with pytest.raises(TimeoutError, match=r"last error was \S*StoredValueLost: .* same store"):
+            await job.result(wait=3 * SOON)
+        monkeypatch.delenv("TIMEBALL_STORE")
+        with pytest.raises(StoredValueLost, match=f"is not lost.*{HOW_TO_SET}"):
+            await client._load_payload((await client.job(job.job_id)).payload)
 
 
 async def test_the_timeout_goes_on_after_a_transfer(store):

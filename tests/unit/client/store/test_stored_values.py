@@ -162,12 +162,24 @@ def test_a_value_above_the_upper_limit_is_refused():
 
 
 @pytest.mark.parametrize(
-    "setting", ["ftp://host/path", "s3://", "s3://me:secret@bucket", "file:///x?keep=1s"]
+    "setting",
+    [
+        *("ftp://host/path", "s3://", "s3://me:secret@bucket", "s3:/bucket", "bogus:thing"),
+        *("file:///x?keep=1s", "file:x", "/x/y?keep=soon", "/x/y?kep=7d"),
+    ],
 )
 def test_an_invalid_store_is_refused(setting):
     with pytest.raises(ValueError, match=r"a store is|keep must be") as raised:
         App("shop", store=setting)
     assert "secret" not in str(raised.value)
+
+
+def test_a_path_takes_keep_and_only_its_last_directory_is_created(tmp_path):
+    assert Store(f"{tmp_path}/values?keep=1m").keep_ms == 60_000
+    Store(f"{tmp_path}/values").probe()
+    with pytest.raises(OSError, match="volume does not exist: mount or create it"):
+        Store(f"{tmp_path}/volume/values").probe()
+    assert list(tmp_path.rglob("*")) == [tmp_path / "values"]
 
 
 def test_the_apps_of_a_process_share_one_store(tmp_path, monkeypatch):
