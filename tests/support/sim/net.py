@@ -93,6 +93,10 @@ class Network:
             found = self._conditions[link] = Conditions()
         return found
 
+    def is_saturated(self) -> bool:
+        """Whether more data is queued on a link than it can send in a heartbeat's time."""
+        return any(link.busy_until > self.loop.time() + 0.1 for link in self._conditions.values())
+
     def cut(self, source: str, target: str) -> Callable[[], None]:
         """Block this direction, and return a function that unblocks it. Cuts nest."""
         conditions = self.between(source, target)

@@ -24,7 +24,7 @@ TIMEOUT_S = 6.0
 IN_DOUBT_S = 15.0
 """How long a request without a response may still take effect."""
 SETTLE_S = 30.0
-"""How long after the last fault the members have to settle."""
+"""How long after the last fault the members have to settle, not counting a saturated link."""
 
 
 class MembersOperator(Client):
@@ -127,6 +127,7 @@ class MembersOperator(Client):
         ends = loop.time() + SETTLE_S
         while loop.time() < ends:
             await asyncio.sleep(0.3)
+            ends += 0.3 * self._run.network.is_saturated()
             newest = max(self._checker.current.nodes, key=lambda node: node.added_index).name
             if self._running or any(self._machines.unfinished()):
                 continue

@@ -232,7 +232,8 @@ class TaskWorkload:
         """The room of the ended tasks is free again, unless other clients can fill the limits."""
         limits, loop, state = self.around.limits, self.around.loop, self.checker.state
         kept_for_good = RULE_BYTES * len(state.notification_rules) + state.bulk_actions.size
-        is_small = state.memory.new_work_limit - kept_for_good < 80_000
+        room = state.memory.new_work_limit - kept_for_good
+        is_small = room < max(80_000, state.memory.retention_limit)  # which retention may keep
         if is_small or min(limits.max_pending, limits.queue_share_pct) < 30:
             return
         ends_s = loop.time() + STALL_S
