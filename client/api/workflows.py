@@ -183,10 +183,17 @@ class WorkflowCalls(ExecutionCalls):
         They come in the order of `after`, each followed by the steps that it added. A handler
         passes `context.execution_id`. Raises `NotFound`.
         """
+        async for parent in self._parents(execution_id, page_size):
+            yield await self._load_result(parent)
+
+    async def _parents(
+        self, execution_id: str, page_size: int = MAX_BATCH
+    ) -> AsyncIterator[messages.ParentResult]:
+        """Like `parent_results`, with references in place of stored results."""
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
         async for page in self._pages(path, messages.ParentResults, {"limit": page_size}):
             for parent in page.parents:
-                yield await self._load_result(parent)
+                yield parent
 
     async def _all_parent_results(self, execution_id: str) -> list[messages.ParentResult]:
         """A handler in a thread or process gets them in one call, not in one per parent."""

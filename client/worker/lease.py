@@ -21,6 +21,7 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.timeouts import time_out
 from timeball.client.messages import STORED_KEY, Beat, Claimed, Delivery, Hold, is_reference
+from timeball.client.store.objects import configured_store
 from timeball.client.store.references import places_in
 
 BEATS_PER_LEASE: Final = 3
@@ -164,11 +165,13 @@ class Lease:
 
 
 def has_references(delivery: Delivery) -> bool:
-    """Return whether a delivery refers to the object store. Most need no further call."""
+    """Return whether a delivery may refer to the object store. Most need no further call."""
     payload, durable, step = delivery.payload, delivery.durable, delivery.step
     if durable is not None and any(is_reference(each.value) for each in durable.checkpoints):
         return True
     if step is not None and any(is_reference(each.result) for each in step.parents or ()):
+        return True
+    if step is not None and step.parents is None and configured_store() is not None:
         return True
     if not isinstance(payload, dict):
         return False

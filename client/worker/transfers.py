@@ -19,6 +19,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
 from timeball.client.errors import TimeballError, TooLarge
 from timeball.client.handlers.context import ExecutionCancelled, NonRetryable, post
+from timeball.client.handlers.limits.soft_timeouts import soft_timeout_deferred
 from timeball.client.messages import (
     MAX_LOADED_BYTES,
     CheckpointResult,
@@ -50,7 +51,10 @@ async def load_values(keeper: LeaseKeeper, lease: Lease) -> None:
     if delivery.durable is not None:
         values += [each.value for each in delivery.durable.checkpoints]
     if delivery.step is not None and _takes_outputs(delivery.payload):
-        values += [each.result for each in delivery.step.parents or ()]
+        if (parents := delivery.step.parents) is None:  # too many to be delivered
+            parents = [each async for each in context.client._parents(context.execution_id)]
+            delivery = replace(delivery, step=replace(delivery.step, parents=parents))
+        values += [each.result for each in parents]
     try:
         _count(lease, sum(map(stored_size, values)))
     except TooLarge as error:
@@ -97,10 +101,13 @@ async def write_checkpoint(
             return await persistently(client, partial(method, message), held)
 
     if holds_values(item):
-        item = await transfer(client._with_stored, item)
-        if isinstance(item.value, msgspec.Raw):
-            _count(held(), stored_size(msgspec.msgpack.decode(item.value)))
-    result = await write(item)
+        with soft_timeout_deferred(held().context):  # or a finished function's value would be lost
+            item = await transfer(client._with_stored, item)
+            if isinstance(item.value, msgspec.Raw):
+                _count(held(), stored_size(msgspec.msgpack.decode(item.value)))
+            result = await write(item)
+    else:
+        result = await write(item)
     if result.checkpoint is None or not is_reference(result.checkpoint.value):
         return result
     _count(held(), stored_size(result.checkpoint.value))

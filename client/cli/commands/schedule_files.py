@@ -146,9 +146,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
 
     async def fetch(client: Client) -> list[messages.ScheduleView]:
         return [
-            msgspec.structs.replace(view, job=await client.job(view.job_id))
-            if view.job.step_count or names_in(view.job.payload)  # which a list leaves out
-            else view
+            msgspec.structs.replace(view, job=await _whole(client, view.job))
             for view in await _list(client, queue, owner)
         ]
 
@@ -167,6 +165,21 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
     whole = owner if owner and of_file and queue is None else ""
     cli.show(named, lambda _: write_schedule_file(whole, named).removesuffix("\n"))
+
+
+async def _whole(client: Client, job: messages.JobView) -> messages.JobView:
+    """Add what a list leaves out, and the stored values: a file may outlive their objects."""
+    if job.step_count or names_in(job.payload):
+        job = await client.job(job.job_id)
+    steps = job.steps and {
+        name: {**step, "payload": await client._load_payload(step["payload"])}
+        if "payload" in step
+        else step
+        for name, step in job.steps.items()
+    }
+    return msgspec.structs.replace(
+        job, payload=await client._load_payload(job.payload), steps=steps
+    )
 
 
 async def _list(

@@ -24,7 +24,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import ContextVar
 from functools import partial
 from itertools import compress, starmap
@@ -39,6 +39,9 @@ log = logging.getLogger("timeball.worker")
 
 _RETRY_S = 0.005
 """How soon a thread that was in protected code is checked again."""
+_DEFER_S = 0.25
+"""How soon a task whose soft timeout is deferred is checked again."""
+_DEFERRALS_NOTE = "soft_timeout_deferrals"
 _WARN_S = 1.0
 _PROTECTED = ("timeball.client.", "logging.", "importlib.")
 _CALLS_CHECKPOINT = "ValueCall.create"
@@ -81,6 +84,16 @@ def _message(limit_ms: int) -> str:
     return f"the task exceeded its soft_timeout_ms of {limit_ms}"
 
 
+@contextlib.contextmanager
+def soft_timeout_deferred(context: ExecutionContext) -> Iterator[None]:
+    """Protect a block from an async task's soft timeout, as a thread is in Timeball's own code."""
+    context.notes[_DEFERRALS_NOTE] = context.notes.get(_DEFERRALS_NOTE, 0) + 1
+    try:
+        yield
+    finally:
+        context.notes[_DEFERRALS_NOTE] -= 1
+
+
 class LimitedCoroutine:
     """Awaits a coroutine, and raises `SoftTimeout` in it after `limit_ms`."""
 
@@ -95,7 +108,7 @@ class LimitedCoroutine:
     def __await__(self) -> Generator[Any, Any, Any]:
         task = asyncio.current_task()
         assert task is not None
-        timer = task.get_loop().call_later(self._limit_ms / 1_000, self._cancel, task)
+        self._timer = task.get_loop().call_later(self._limit_ms / 1_000, self._cancel, task)
         resume: Callable[[], Any] = partial(self._coroutine.send, None)
         try:
             while True:
@@ -113,12 +126,15 @@ class LimitedCoroutine:
                 error.__traceback__
             ) from None
         finally:
-            timer.cancel()
+            self._timer.cancel()
             if self._cancelled:
                 task.uncancel()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
-        self._cancelled = not self._context.is_interrupted and task.cancel()
+        if self._context.notes.get(_DEFERRALS_NOTE):
+            self._timer = task.get_loop().call_later(_DEFER_S, self._cancel, task)
+        else:
+            self._cancelled = not self._context.is_interrupted and task.cancel()
 
     def _convert(self, error: BaseException, task: asyncio.Task[Any]) -> BaseException:
         if not (self._cancelled and isinstance(error, asyncio.CancelledError)):

@@ -21,6 +21,7 @@ from timeball.cluster.api.call import Call, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.parsing.edited_payloads import with_references
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
     replacement,
@@ -178,7 +179,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     given: dict[str, object] = {}
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
-        payload = decode_value(body.payload, "payload")
+        payload = with_references(job.payload, decode_value(body.payload, "payload"))
         given["payload"] = pack_at_level(services.state.level, payload, "payload")
         given["task"] = task_after_update(services.state, job, payload)
     if body.retry is not msgspec.UNSET:

@@ -7,15 +7,18 @@ Comparing large values would stall the node, so they are replaced as they are gi
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import SMALL_VALUE_BYTES, is_reference
+from timeball.client.messages import SMALL_VALUE_BYTES, STORED_MARK, is_reference
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
+
+_MARK_IN_JSON = base64.b64encode(STORED_MARK)
 
 
 def with_payload(old: bytes, new: Any) -> Any:
@@ -23,6 +26,13 @@ def with_payload(old: bytes, new: Any) -> Any:
     if _is_large(msgspec.Raw(old)) or _is_large(new):
         return new
     return keeping_unchanged(msgspec.msgpack.decode(old), new)
+
+
+def with_references(old: bytes, new: Any) -> Any:
+    """Return `new`, with the references of a stored payload that it repeats in their JSON form."""
+    if STORED_MARK in old and _MARK_IN_JSON in msgspec.msgpack.encode(new):
+        return with_payload(old, new)
+    return new
 
 
 def _is_large(value: Any) -> bool:
@@ -43,6 +53,7 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
         positional = named.pop("args", [] if "args" in removed else call["args"])
         if not isinstance(positional, list):
             raise InvalidRequest.at("args.args", "the positional arguments must be a list")
+        positional = with_references(msgspec.msgpack.encode(call["args"]), positional)
         kwargs = _edited(call["kwargs"], named, [name for name in removed if name != "args"])
         kept = {key: value for key, value in call.items() if key not in ("result_id", "run_after")}
         new = {**old, "call": {**kept, "args": positional, "kwargs": kwargs}}

@@ -6,8 +6,8 @@ import os
 import pytest
 
 from timeball.bench.harness.runner import run_timeball
-from timeball.client import Client, Unavailable, Worker, task
-from timeball.client.messages import StoredPrefixes, UnusedValues
+from timeball.client import Client, Cron, Unavailable, Worker, task
+from timeball.client.messages import NewStep, StoredPrefixes, UnusedValues
 from timeball.client.transport.flow import Call, encode
 from timeball.cluster.config import DEVELOPMENT_STORE
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -51,6 +51,13 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
         assert await run("store", "get", job.id) == "A" * 2_000_000
         assert await run("store", "get", job.id, "--argument", "secret") == "***"
         assert json.loads(await run("store", "clean", "--json"))["kept"] == 3
+
+        file, text = tmp_path / "schedules.toml", "p" * 100_000
+        await admin.put_job("raw", schedule=Cron("0 3 * * *"), payload=text)
+        await admin.put_job("flow", schedule=Cron("0 3 * * *"), steps={"a": NewStep(payload=text)})
+        file.write_text(await run("schedule", "export"))
+        assert file.read_text().count(text) == 2
+        assert "2 unchanged" in await run("schedule", "apply", str(file))
 
 
 async def test_no_value_is_unused_while_a_node_is_down(tmp_path):

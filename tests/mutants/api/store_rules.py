@@ -131,6 +131,22 @@ RULES = (
         ["test_an_outage_does_not_count_towards_the_timeout"],
     ),
     Mutant(
+        "store-loses-a-checkpoint-to-a-soft-timeout",
+        "A soft timeout during an outage of the store does not repeat a finished function.",
+        "client/handlers/limits/soft_timeouts.py::LimitedCoroutine._cancel",
+        "self._context.notes.get(_DEFERRALS_NOTE)",
+        "False",
+        ["test_a_soft_timeout_waits_until_a_finished_checkpoint_is_stored"],
+    ),
+    Mutant(
+        "store-loses-a-reference-in-an-edit",
+        "An edit of a job's JSON form keeps its stored values.",
+        "cluster/api/parsing/edited_payloads.py::with_references",
+        "STORED_MARK in old",
+        "False",
+        ["test_a_reference_survives_an_edit_of_the_json_form_of_its_job"],
+    ),
+    Mutant(
         "store-asks-one-node",
         "A value is unused only if every node says so.",
         "cluster/api/endpoints/store.py::find_unused_values",

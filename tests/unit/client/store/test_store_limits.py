@@ -13,6 +13,7 @@ from support.tasks.large import double, echo_in_process
 from timeball.client import (
     InvalidRequest,
     Retry,
+    SoftTimeout,
     StoredValueLost,
     TaskFailed,
     TooLarge,
@@ -27,6 +28,7 @@ from timeball.client.api.stored_values import StoreCalls
 from timeball.client.messages import CheckpointWrite, Success, Suspension
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker import transfers
+from timeball.cluster.api.views.parents import INLINE_PARENTS
 
 LARGE = "x" * 100_000
 HUGE = "y" * 2_000_000
@@ -122,6 +124,58 @@ async def test_the_timeout_goes_on_after_a_transfer(store):
     async with running(slow) as (_, client):
         with pytest.raises(TaskFailed, match="exceeded its timeout"):
             await (await slow.submit(client, LARGE)).result()
+
+
+async def test_a_soft_timeout_waits_until_a_finished_checkpoint_is_stored(store):
+    calls = []
+
+    async def download() -> str:
+        calls.append("download")
+        if len(calls) == 1:
+            await store.kill()
+        return LARGE
+
+    @task(soft_timeout_ms=2_000)
+    async def work() -> str:
+        page = await current_execution().checkpoint("download", download)
+        try:
+            await asyncio.sleep(1)
+        except SoftTimeout:
+            calls.append("soft timeout")
+            raise
+        return page
+
+    async with running(work) as (cluster, client):
+        job = await work.submit(client)
+        await cluster.advance(seconds=40)
+        await store.start()
+        assert await job.result() == LARGE
+        assert calls == ["download", "soft timeout"]
+
+
+async def test_outputs_that_are_too_many_for_a_delivery_are_limited_and_awaited(store, monkeypatch):
+    @task(retry=ONCE, timeout_ms=2_000)
+    def total(pages: list[str]) -> int:
+        return sum(map(len, pages))
+
+    @task
+    async def break_store() -> None:
+        await store.kill()
+
+    async with running(echo, total, break_store) as (cluster, client):
+        pages = [echo.step(LARGE) for _ in range(INLINE_PARENTS + 1)]
+        last = total.step([page.output for page in pages])
+        with monkeypatch.context() as patch:
+            patch.setattr(transfers, "MAX_LOADED_BYTES", 250_000)
+            await Workflow(last).submit(client)
+            await cluster.run_until_idle()
+            [dead] = [each async for each in client.executions(state="dead")]
+            view = await client.execution(dead.execution_id)
+            assert "at most 250000" in view.attempts[-1].message
+        run = await Workflow(last.after(break_store.step().after(pages))).submit(client)
+        await cluster.advance(seconds=40)
+        await store.start()
+        assert await run.result() == len(LARGE) * len(pages)
 
 
 @pytest.mark.parametrize("beyond", ["checkpoint", "message", "delivery"])

@@ -473,3 +473,18 @@ async def test_only_the_large_arguments_of_a_django_task_are_moved(store):
         assert found.job_id == created.job_id
         async with Worker(cluster.client(), "default", lambda run: run.payload == payload):
             assert (await client.wait(created.execution_id)).result is True
+
+
+async def test_a_reference_survives_an_edit_of_the_json_form_of_its_job(store):
+    call = {"args": [1, LARGE], "kwargs": {}, "backend": "default", "enqueued_at": "2026-01-01"}
+    async with running(()) as (_, client):
+        created = await client.create(payload={"task": "mail", "args": {"call": call}})
+        shown = msgspec.to_builtins((await client.job(created.job_id)).payload)
+        positional = shown["args"]["call"]["args"]
+        positional[0] = 2
+        updated = await client.create(payload={"task": "mail", "args": {"call": call}})
+        await client.update_job(updated.job_id, payload=shown)
+        await client.cancel(created.job_id)
+        for job in (updated, await client.rerun(created.job_id, {"args": positional})):
+            payload = await client._load_payload((await client.job(job.job_id)).payload)
+            assert payload["args"]["call"]["args"] == [2, LARGE]
