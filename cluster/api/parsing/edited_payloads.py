@@ -15,6 +15,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import SMALL_VALUE_BYTES, STORED_MARK, is_reference
+from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
 
@@ -23,16 +24,21 @@ _MARK_IN_JSON = base64.b64encode(STORED_MARK)
 
 def with_payload(old: bytes, new: Any) -> Any:
     """Return the payload that replaces a stored one."""
-    if _is_large(msgspec.Raw(old)) or _is_large(new):
-        return new
-    return keeping_unchanged(msgspec.msgpack.decode(old), new)
+    if not (_is_large(msgspec.Raw(old)) or _is_large(new)):
+        return keeping_unchanged(msgspec.msgpack.decode(old), new)
+    if _repeats_reference(old, new):
+        detail = "above 64 KiB it cannot repeat a reference as JSON: send the stored value itself"
+        raise InvalidRequest.at("payload", detail)
+    return new
 
 
 def with_references(old: bytes, new: Any) -> Any:
     """Return `new`, with the references of a stored payload that it repeats in their JSON form."""
-    if STORED_MARK in old and _MARK_IN_JSON in msgspec.msgpack.encode(new):
-        return with_payload(old, new)
-    return new
+    return with_payload(old, new) if _repeats_reference(old, new) else new
+
+
+def _repeats_reference(old: bytes, new: Any) -> bool:
+    return STORED_MARK in old and _MARK_IN_JSON in pack_value(new, "payload")
 
 
 def _is_large(value: Any) -> bool:

@@ -141,7 +141,7 @@ RULES = (
     Mutant(
         "store-loses-a-reference-in-an-edit",
         "An edit of a job's JSON form keeps its stored values.",
-        "cluster/api/parsing/edited_payloads.py::with_references",
+        "cluster/api/parsing/edited_payloads.py::_repeats_reference",
         "STORED_MARK in old",
         "False",
         ["test_a_reference_survives_an_edit_of_the_json_form_of_its_job"],

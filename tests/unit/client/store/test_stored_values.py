@@ -488,3 +488,6 @@ async def test_a_reference_survives_an_edit_of_the_json_form_of_its_job(store):
         for job in (updated, await client.rerun(created.job_id, {"args": positional})):
             payload = await client._load_payload((await client.job(job.job_id)).payload)
             assert payload["args"]["call"]["args"] == [2, LARGE]
+        positional += ["x" * 200] * 400  # too short to be moved
+        with pytest.raises(InvalidRequest, match="send the stored value itself"):
+            await client.update_job(updated.job_id, payload=shown)
