@@ -32,10 +32,14 @@ STORED_PREFIX_BYTES: Final = 8
 """This much of a hash is compared to find unused values. A collision only keeps one for longer."""
 MAX_STORED_PREFIXES: Final = 50_000
 
-find_stored_prefixes: Final = re.compile(
+_PREFIX: Final = re.compile(
     re.escape(STORED_MARK) + b"(?=(.{%d}))" % STORED_PREFIX_BYTES, re.DOTALL
-).findall
-"""Finds at least every reference in any bytes that contain encoded values."""
+)
+
+
+def find_stored_prefixes(data: bytes) -> list[bytes]:
+    """Find at least every reference in any bytes that contain encoded values."""
+    return _PREFIX.findall(data)
 
 
 def is_reference(value: Any) -> bool:
