@@ -10,7 +10,7 @@ import pytest
 
 from timeball.client import Client, EventsGone, InternalError, InvalidRequest, SyncClient
 from timeball.client.errors import PROBLEM_PREFIX, TimeballError, Unavailable
-from timeball.client.transport.sse import FrameParser
+from timeball.client.transport.sse import MAX_FRAME_BYTES, FrameParser
 
 STREAM = "text/event-stream"
 
@@ -49,7 +49,7 @@ def test_malformed_event_frame_is_rejected() -> None:
     with pytest.raises(InternalError, match="not an event"):
         list(FrameParser().feed(b"data: {}\n\n"))
     with pytest.raises(InternalError, match="frame exceeds"):
-        list(FrameParser().feed(b"data: " + b"x" * 2**20))
+        list(FrameParser().feed(b"data: " + b"x" * MAX_FRAME_BYTES))
 
 
 def test_broken_event_stream_resumes_on_another_node(kit) -> None:
