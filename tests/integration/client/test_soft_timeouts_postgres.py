@@ -32,5 +32,5 @@ async def test_an_async_task_can_query_after_a_soft_timeout_has_ended_a_query(da
             return await (await connection.execute("SELECT 'cleaned up'")).fetchone()
 
     async with connection:
-        context = SimpleNamespace(is_interrupted=False)
+        context = SimpleNamespace(is_interrupted=False, notes={})
         assert await LimitedCoroutine(work(), 100, context) == ("cleaned up",)
