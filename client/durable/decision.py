@@ -62,7 +62,7 @@ class Decision:
         return Suspension(self._context.execution_id, self._context.token, **fields)
 
     def _snoozing(self, snooze: Snooze) -> Suspension:
-        """The next run begins afresh, so it enqueues and writes again."""
+        """The next run starts from the top, so it enqueues and writes again."""
         drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
         drop += [STREAMS_CHECKPOINT] if self.has_written else []
         return self.report(delay_ms=snooze.delay_ms, drop=drop or None)

@@ -91,7 +91,7 @@ class Store:
         self.backend.delete(f"{folder}/empty")
 
     def write(self, digest: bytes, data: memoryview | None, info: StoreInfo) -> int:
-        """See to it that the cluster has a recent copy of a value, and return its `until_ms`.
+        """Ensure that the cluster has a recent copy of a value, and return its `until_ms`.
 
         Without `data`, the value is read from an older copy. Raises `StoredValueLost`.
         """

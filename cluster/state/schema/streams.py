@@ -15,7 +15,7 @@ MAX_ITEMS: Final = 100_000
 MAX_BYTES: Final = 8 * 1024 * 1024
 """These three limit the streams of one execution together."""
 SNOOZED: Final = "$streams"
-"""In the `drop` of a suspension: the next run writes the items since the last checkpoint anew."""
+"""In the `drop` of a suspension: the next run writes the items since the last checkpoint again."""
 
 
 class Items(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -99,7 +99,7 @@ RULES = (
     ),
     Mutant(
         "stream-hides-a-discard",
-        "A reader is told when items that it holds are gone.",
+        "A reader is notified when items that it has read are discarded.",
         f"{READER}._discard",
         "keep >= self._position.length",
         "True",
