@@ -193,14 +193,17 @@ def _text_of(item: object) -> str:
     return repr(item) if isinstance(item, SCALARS) else type(item).__name__
 
 
+def _describe(value: object) -> tuple[str, ...]:
+    """The order in a dict or set does not count at any depth: it may depend on string hashes."""
+    if isinstance(value, list | tuple | deque):
+        return tuple(text for item in value for text in _describe(item))
+    texts = [_text_of(item) for item in flatten(value)]
+    return tuple(sorted(texts) if isinstance(value, set | frozenset | dict) else texts)
+
+
 def values_of(records: list, field: str) -> Counter:
     """Count the values of a field. A nested record stands for itself by its class's name."""
-
-    def describe(value):
-        items = [_text_of(item) for item in flatten(value)]
-        return tuple(sorted(items) if isinstance(value, set | dict) else items)
-
-    return Counter(describe(value_of(record, field)) for record in records)
+    return Counter(_describe(value_of(record, field)) for record in records)
 
 
 def set_value(record: object, field: str, value: object) -> None:
