@@ -17,7 +17,8 @@ from timeball.client import messages
 from timeball.client.messages import Notification, NotificationExample
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.log_time import format_duration
-from timeball.cluster.search.arguments import arguments_of, masked_payload, summarize
+from timeball.cluster.search.arguments import arguments_of, masked_payload
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.model.workflows import DEAD

@@ -6,21 +6,17 @@ Of a large payload only the small arguments are decoded, because all would stall
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
-MAX_SUMMARY: Final = 120
-_MAX_SUMMARY_TEXT: Final = 40
-_MAX_DECODED_BYTES: Final = 64 * 1024
+MAX_DECODED_BYTES: Final = 64 * 1024
 _MAX_ARGUMENTS: Final = 1_000
 """A large payload with more is not taken apart."""
 MASK: Final = "***"
 """Shown in place of a sensitive value."""
-_INPUTS: Final = "$inputs"
-"""Names the arguments of a workflow step that its parents' results fill."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
@@ -43,19 +39,18 @@ class _PlainCall(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 _HIDDEN: Final = Hidden()
-_FROM_PARENT: Final = object()
 _decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | None]).decode
 
 
 def arguments_of(packed: bytes) -> Any:
     """Decode the arguments of a stored payload. Sensitive ones are `Hidden`, large ones bytes."""
     arguments = _arguments(outline_of(packed))
-    if len(packed) <= _MAX_DECODED_BYTES:
+    if len(packed) <= MAX_DECODED_BYTES:
         return arguments
     if type(arguments) is not dict or len(arguments) > _MAX_ARGUMENTS:
         return None
     parts = {name: _encode(value) for name, value in arguments.items() if value is not _HIDDEN}
-    room = _MAX_DECODED_BYTES
+    room = MAX_DECODED_BYTES
     for name, part in sorted(parts.items(), key=lambda item: len(item[1])):
         room -= len(part)
         arguments[name] = outline_of(part) if room >= 0 else part
@@ -65,7 +60,7 @@ def arguments_of(packed: bytes) -> Any:
 def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
     """Do what `arguments_of` does for many payloads, with a shortcut for the usual ones."""
     joined = b"".join([b"\xdd", len(payloads).to_bytes(4), *payloads])  # as one array
-    are_small = max(map(len, payloads), default=0) <= _MAX_DECODED_BYTES
+    are_small = max(map(len, payloads), default=0) <= MAX_DECODED_BYTES
     if are_small and b"enqueued_at" not in joined:  # which the call of a Django task has
         with suppress(*_UNDECODABLE):
             return [one.args if type(one) is _PlainCall else one for one in _decode_usual(joined)]
@@ -75,7 +70,7 @@ def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
 def outline_of(packed: bytes) -> Any:
     """Decode a stored payload, but leave the arguments of a large one as `msgspec.Raw`."""
     try:
-        if len(packed) <= _MAX_DECODED_BYTES:
+        if len(packed) <= MAX_DECODED_BYTES:
             return _decode(packed)
         payload = _opened(msgspec.Raw(packed), "args", "call", "kwargs")
         for key in ("task", "sensitive"):
@@ -151,71 +146,3 @@ def masked_payload(packed: bytes) -> bytes:
     if type(payload) is not dict or "sensitive" not in payload:
         return packed
     return _encode(_masked(payload, MASK))
-
-
-def summarize(packed: bytes) -> str:
-    """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
-    if len(packed) > _MAX_DECODED_BYTES:
-        return f"<{len(packed)} bytes>"
-    arguments = arguments_of(packed)
-    if arguments is None:
-        return ""
-    if type(arguments) is dict and type(inputs := arguments.get(_INPUTS)) is dict:
-        given = {name: value for name, value in arguments.items() if name != _INPUTS}
-        arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
-    text = _stored_size(arguments)
-    if text:
-        return text
-    for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
-        text += piece
-        if len(text) > MAX_SUMMARY:
-            return text[: MAX_SUMMARY - 1] + "…"
-    return text
-
-
-def _stored_size(value: Any) -> str:
-    """Describe a reference to the object store; "" for any other value."""
-    if type(value) is dict and type(value.get("$stored")) is bytes:
-        return f"<stored, {_shortened(str(value.get('$bytes')))} bytes>"
-    return ""
-
-
-def _pairs(values: dict[str, Any]) -> Iterator[str]:
-    for place, (name, value) in enumerate(values.items()):
-        yield f"{', ' if place else ''}{_shortened(str(name))}="
-        yield from _pieces(value)
-
-
-def _pieces(value: Any) -> Iterator[str]:
-    if stored := _stored_size(value):
-        yield stored
-    elif type(value) is dict:
-        yield "{"
-        yield from _pairs(value)
-        yield "}"
-    elif type(value) is list:
-        yield "["
-        for place, item in enumerate(value):
-            yield ", " if place else ""
-            yield from _pieces(item)
-        yield "]"
-    elif type(value) is str:
-        yield f'"{_shortened(value)}"'
-    elif type(value) is bytes:
-        yield f"<{len(value)} bytes>"
-    elif value is _HIDDEN:
-        yield MASK
-    elif value is _FROM_PARENT:
-        yield "<from an earlier step>"
-    else:
-        yield msgspec.json.encode(value, enc_hook=repr).decode()
-
-
-def _shortened(text: str) -> str:
-    """Shorten a text, and escape quotes and whatever could act on a terminal."""
-    if len(text) > _MAX_SUMMARY_TEXT:
-        text = text[: _MAX_SUMMARY_TEXT - 1] + "…"
-    text = text.replace("\\", "\\\\").replace('"', '\\"')
-    if text.isprintable():
-        return text
-    return "".join([one if one.isprintable() else ascii(one)[1:-1] for one in text])

@@ -26,7 +26,7 @@ from timeball.cluster.history.lookups import (
     required,
     with_archived,
 )
-from timeball.cluster.search.arguments import summarize
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.state.model.records import Execution, Job, payload_of
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.wire.ids import (

@@ -23,7 +23,8 @@ from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory, search_text
 from timeball.cluster.history.lookups import executions_in, history_status, required
 from timeball.cluster.history.search_text import IDEMPOTENCY_KEY, WORKER, parse_filter
-from timeball.cluster.search.arguments import masked_payload, summarize
+from timeball.cluster.search.arguments import masked_payload
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.wire.query import (
     CURSOR,

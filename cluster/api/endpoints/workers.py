@@ -22,7 +22,7 @@ from timeball.cluster.api.writes import Write
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import ConsensusError
-from timeball.cluster.search.arguments import summarize
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution, payload_of

@@ -14,7 +14,8 @@ from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.views.executions import render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
 from timeball.cluster.http.messages import Format
-from timeball.cluster.search.arguments import masked_payload, outline_of, summarize
+from timeball.cluster.search.arguments import masked_payload, outline_of
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.records import (
     Execution,

@@ -217,7 +217,7 @@ async def test_a_sensitive_stored_argument_is_masked_and_another_shows_its_size(
         await measure.submit(client, HUGE)
         await echo.submit(client, HUGE)
         summaries = [each.summary async for each in client.executions()]
-        assert summaries == ["value=<stored, 2000005 bytes>", "text=***"]
+        assert summaries == ["value=<stored, 1.9 MiB>", "text=***"]
 
 
 async def test_a_rerun_keeps_or_replaces_a_stored_argument(store):

@@ -21,7 +21,8 @@ from timeball.cluster.archive.storage import database, index_budget, reader, val
 from timeball.cluster.archive.storage.engine import Engine
 from timeball.cluster.history.search_text import parse_search
 from timeball.cluster.search import hashing
-from timeball.cluster.search.arguments import masked_payload, summarize
+from timeball.cluster.search.arguments import masked_payload
+from timeball.cluster.search.summaries import summarize
 from timeball.cluster.search.terms import Content, Matcher, Term, text_of
 
 NOW_MS = 1_800_000_000_000

@@ -1,0 +1,78 @@
+"""A job's arguments as one short line, for lists and notifications."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+from timeball.client.messages import describe_reference, is_reference
+from timeball.cluster.search.arguments import MASK, MAX_DECODED_BYTES, Hidden, arguments_of
+
+MAX_SUMMARY: Final = 120
+_MAX_SUMMARY_TEXT: Final = 40
+_INPUTS: Final = "$inputs"
+"""Names the arguments of a workflow step that its parents' results fill."""
+_FROM_PARENT: Final = object()
+
+
+def summarize(packed: bytes) -> str:
+    """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
+    if len(packed) > MAX_DECODED_BYTES:
+        return f"<{len(packed)} bytes>"
+    arguments = arguments_of(packed)
+    if arguments is None:
+        return ""
+    if type(arguments) is dict and type(inputs := arguments.get(_INPUTS)) is dict:
+        given = {name: value for name, value in arguments.items() if name != _INPUTS}
+        arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
+    if is_reference(arguments):
+        return describe_reference(arguments)
+    text = ""
+    for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
+        text += piece
+        if len(text) > MAX_SUMMARY:
+            return text[: MAX_SUMMARY - 1] + "…"
+    return text
+
+
+def _pairs(values: dict[str, Any]) -> Iterator[str]:
+    for place, (name, value) in enumerate(values.items()):
+        yield f"{', ' if place else ''}{_shortened(str(name))}="
+        yield from _pieces(value)
+
+
+def _pieces(value: Any) -> Iterator[str]:
+    if is_reference(value):
+        yield describe_reference(value)
+    elif type(value) is dict:
+        yield "{"
+        yield from _pairs(value)
+        yield "}"
+    elif type(value) is list:
+        yield "["
+        for place, item in enumerate(value):
+            yield ", " if place else ""
+            yield from _pieces(item)
+        yield "]"
+    elif type(value) is str:
+        yield f'"{_shortened(value)}"'
+    elif type(value) is bytes:
+        yield f"<{len(value)} bytes>"
+    elif type(value) is Hidden:
+        yield MASK
+    elif value is _FROM_PARENT:
+        yield "<from an earlier step>"
+    else:
+        yield msgspec.json.encode(value, enc_hook=repr).decode()
+
+
+def _shortened(text: str) -> str:
+    """Shorten a text, and escape quotes and whatever could act on a terminal."""
+    if len(text) > _MAX_SUMMARY_TEXT:
+        text = text[: _MAX_SUMMARY_TEXT - 1] + "…"
+    text = text.replace("\\", "\\\\").replace('"', '\\"')
+    if text.isprintable():
+        return text
+    return "".join([one if one.isprintable() else ascii(one)[1:-1] for one in text])
