@@ -235,12 +235,14 @@ class BaseClient:
         query: Mapping[str, Time | None],
         consistency: Consistency | None = "applied",
         min_index: int = 0,
+        prefer: str = "",
     ) -> AsyncIterator[P]:
         """Read a list page by page. `consistency` is None for one that only the leader has."""
 
         def read(cursor: str | None) -> Awaitable[P]:
             fresh = {} if consistency is None else self._freshness(consistency, min_index)
-            return self._get(path, page_type, **query, **fresh, cursor=cursor)
+            call = read_call(path, page_type, {**query, **fresh, "cursor": cursor})
+            return self._call(call._replace(prefer=prefer))
 
         return paginate(read)
 

@@ -191,7 +191,8 @@ class WorkflowCalls(ExecutionCalls):
     ) -> AsyncIterator[messages.ParentResult]:
         """Like `parent_results`, with references in place of stored results."""
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
-        async for page in self._pages(path, messages.ParentResults, {"limit": page_size}):
+        query, prefer = {"limit": page_size}, messages.PREFER_STORED
+        async for page in self._pages(path, messages.ParentResults, query, prefer=prefer):
             for parent in page.parents:
                 yield parent
 

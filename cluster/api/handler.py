@@ -157,8 +157,13 @@ class ClaimPreferences:
 
 @lru_cache(maxsize=64)
 def claim_preferences(prefer: str) -> ClaimPreferences:
-    """Parse the header of a claim or of a write of checkpoints."""
+    """Parse the header of a claim or of another request of a worker."""
     return ClaimPreferences(prefer)
+
+
+def loads_values(request: Request) -> bool:
+    """Return whether the client accepts references to the object store."""
+    return claim_preferences(request.headers.get("prefer", "")).loads_values
 
 
 def _number(text: str) -> int:

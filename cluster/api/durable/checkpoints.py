@@ -39,7 +39,7 @@ from timeball.cluster.api.errors import (
     refusal_error,
     require_durable_tasks,
 )
-from timeball.cluster.api.handler import claim_preferences
+from timeball.cluster.api.handler import loads_values
 from timeball.cluster.api.parsing.jobs import JobParser, weight_of
 from timeball.cluster.api.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
@@ -307,7 +307,7 @@ def _render_write(
         return messages.CheckpointResult(shown_id, verdict, status)
     if _is_new_value(outcome):
         stored = replace(stored, value=b"")
-    elif messages.ENCODED_REFERENCE in stored.value and not _loads_values(call):
+    elif messages.ENCODED_REFERENCE in stored.value and not loads_values(call.request):
         problem = Conflict(messages.CANNOT_LOAD).problem()
         return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
     form = call.request.response_format
@@ -315,10 +315,6 @@ def _render_write(
     return messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )
-
-
-def _loads_values(call: Call) -> bool:
-    return claim_preferences(call.request.headers.get("prefer", "")).loads_values
 
 
 def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import sys
 import uuid
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -32,7 +31,6 @@ from timeball.cluster.api.spec import (
     prefer,
 )
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
-from timeball.cluster.api.views.parents import parents_page
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
@@ -85,7 +83,9 @@ class _PendingClaim(Deferred):
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
         steps_by_job = self._services.state.workflows.steps_by_job
-        granted = deliveries(leases, self._format, steps_by_job, self._services.now_ms, self._call)
+        granted = deliveries(
+            leases, self._format, steps_by_job, self._services.now_ms, self._call, self._loads
+        )
         counts = expiries(leases)
         return HandlerResult(
             message=_Claimed(
@@ -107,11 +107,6 @@ class _PendingClaim(Deferred):
         job_id, values = execution.job.id, [payload_of(execution)]
         if execution.table is not None:
             values += [each.value for each in execution.table.checkpoints.values()]
-        step = self._services.state.workflows.steps_by_job.get(job_id)
-        if step is not None:
-            parents, _ = parents_page(step[0], step[1], None, sys.maxsize, sys.maxsize)
-            ends = [subgraph.ends[place] for subgraph, place in parents]
-            values += [end.result for end in ends if end is not None]
         if not any(messages.ENCODED_REFERENCE in value for value in values):
             return False
         failure = operations.Failure(

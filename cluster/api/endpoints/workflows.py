@@ -16,6 +16,7 @@ from timeball.cluster.api.errors import (
 from timeball.cluster.api.handler import (
     APPLIED,
     HandlerResult,
+    loads_values,
     parse_idempotency_key,
     preferred_wait_s,
 )
@@ -27,7 +28,7 @@ from timeball.cluster.api.spec import (
     prefer,
 )
 from timeball.cluster.api.views import workflows as views
-from timeball.cluster.api.views.parents import parents_page, render_parents
+from timeball.cluster.api.views.parents import has_stored_result, parents_page, render_parents
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
 from timeball.cluster.api.workflows.lookups import find_workflow, with_results, workflows_page
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
@@ -344,8 +345,10 @@ def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChang
     parameters=(
         _PARENTS,
         CURSOR,
+        prefer("`values=stored`: accept references to the object store."),
     ),
     replies={200: Reply(messages.ParentResults, "One page of parents.")},
+    problems=(Conflict,),
 )
 async def list_parents(call: Call) -> messages.ParentResults:
     """They are the step's input, so its own queue is enough, as for its payload."""
@@ -358,6 +361,8 @@ async def list_parents(call: Call) -> messages.ParentResults:
         found, rest = parents_page(*step, cursor, limit, MAX_PAGE_BYTES)
     except LookupError as error:
         raise invalid_cursor() from error
+    if not loads_values(call.request) and has_stored_result(found):
+        raise Conflict(messages.CANNOT_LOAD)
     parents = render_parents(found, call.request.response_format)
     return messages.ParentResults(parents, None if rest is None else encode_cursor("parents", rest))
 

@@ -144,10 +144,11 @@ def deliveries(
     steps_by_job: dict[int, tuple[Subgraph, int]],
     now_ms: Callable[[], int],
     caller: Caller | None = None,
+    loads_values: bool = False,
 ) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
-    contexts = StepContexts(form) if steps_by_job else None
+    contexts = StepContexts(form, loads_values) if steps_by_job else None
     nominal_ms, id_ending = -1, ""
     policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
     for lease in leases:

@@ -29,8 +29,9 @@ ParentCursor: TypeAlias = tuple[int, int, int]
 class StepContexts:
     """Renders what a worker needs to know about the steps of one claim."""
 
-    def __init__(self, form: Format) -> None:
+    def __init__(self, form: Format, loads_values: bool) -> None:
         self._form: Final = form
+        self._loads_values: Final = loads_values
         self._free_bytes = _INLINE_BYTES_PER_CLAIM
 
     def render(self, subgraph: Subgraph, place: int) -> messages.StepContext:
@@ -39,7 +40,8 @@ class StepContexts:
         if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
             found, rest = parents_page(subgraph, place, None, INLINE_PARENTS, INLINE_BYTES)
             size = sum([_size_of(at, position) for at, position in found])
-            if rest is None and size <= min(INLINE_BYTES, self._free_bytes):
+            fits = rest is None and size <= min(INLINE_BYTES, self._free_bytes)
+            if fits and (self._loads_values or not has_stored_result(found)):
                 self._free_bytes -= size
                 parents = render_parents(found, self._form)
         workflow_id = encode_workflow_id(subgraph.workflow.id)
@@ -99,6 +101,12 @@ def _size_of(subgraph: Subgraph, place: int) -> int:
     end = subgraph.ends[place]
     size = len(subgraph.prefix)
     return size if end is None else size + len(end.result) + len(end.error)
+
+
+def has_stored_result(found: list[tuple[Subgraph, int]]) -> bool:
+    """Return whether the result of any of these steps is a reference to the object store."""
+    ends = [subgraph.ends[place] for subgraph, place in found]
+    return any(end is not None and messages.ENCODED_REFERENCE in end.result for end in ends)
 
 
 def render_parents(found: list[tuple[Subgraph, int]], form: Format) -> list[messages.ParentResult]:

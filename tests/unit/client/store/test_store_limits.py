@@ -11,6 +11,7 @@ import pytest
 
 from support.tasks.large import double, echo_in_process
 from timeball.client import (
+    Conflict,
     InvalidRequest,
     Retry,
     SoftTimeout,
@@ -262,21 +263,18 @@ async def without_preference(client, path, kind, request):
     return await client._call(lease_call(path, kind, msgspec.msgpack.encode(request)))
 
 
-@pytest.mark.parametrize("kind", ["payload", "argument", "checkpoint", "parent"])
+@pytest.mark.parametrize("kind", ["payload", "argument", "checkpoint"])
 async def test_a_worker_that_cannot_load_references_gets_none(store, kind):
     async with running() as (_, client):
         if kind in ("payload", "argument"):
             payload = LARGE if kind == "payload" else echo.envelope(LARGE)
             await client.create(payload=payload, retry=ONCE)
         else:
-            await Workflow(echo.step(echo.step(1).output)).submit(client)
+            await client.create(retry=ONCE)
             [held] = (await client.claim(worker="new")).executions
             hold = held.execution_id, held.token
-            if kind == "parent":
-                await client.complete([Success(*hold, LARGE)])
-            else:
-                await client.write_checkpoints([CheckpointWrite(*hold, "page", value=LARGE)])
-                await client.suspend([Suspension(*hold, delay_ms=0)])
+            await client.write_checkpoints([CheckpointWrite(*hold, "page", value=LARGE)])
+            await client.suspend([Suspension(*hold, delay_ms=0)])
         plain = await client.create(payload=msgspec.to_builtins({"$stored": messages.STORED_MARK}))
         claim = messages.Claim(worker="old", max_executions=9, wait_ms=1_000)
         claimed = await without_preference(client, "/v1/claims", messages.Claimed, claim)
@@ -285,6 +283,21 @@ async def test_a_worker_that_cannot_load_references_gets_none(store, kind):
         [dead] = [each async for each in client.executions(state="dead")]
         view = await client.execution(dead.execution_id)
         assert "upgrade the worker" in view.attempts[-1].message
+
+
+async def test_such_a_worker_runs_a_step_but_cannot_read_a_stored_parent(store):
+    async with running() as (_, client):
+        await Workflow(echo.step(2).after(echo.step(1))).submit(client)
+        [first] = (await client.claim(worker="new")).executions
+        await client.complete([Success(first.execution_id, first.token, LARGE)])
+        claim = messages.Claim(worker="old", wait_ms=1_000)
+        [held] = (
+            await without_preference(client, "/v1/claims", messages.Claimed, claim)
+        ).executions
+        assert held.step.parents is None
+        with pytest.raises(Conflict, match="upgrade the worker"):
+            await client._get(f"/v1/executions/{held.execution_id}/parents", messages.ParentResults)
+        assert [each.result async for each in client.parent_results(held.execution_id)] == [LARGE]
 
 
 async def test_such_a_worker_is_refused_a_stored_message(store):
