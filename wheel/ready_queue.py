@@ -42,7 +42,7 @@ class _Entry:
         self.due_ms: Final = due_ms
         self.sequence: Final = sequence
         self.push: Final = push
-        self.item: Final = item
+        self.item = item
 
 
 # Due time, sequence, push number, entry. The first three determine the order.
@@ -233,9 +233,11 @@ class ReadyQueue(Generic[T]):
 
     def discard(self, item: T) -> bool:
         """Remove `item`, for example on cancellation. Return False if it is not queued."""
-        if self._waiting.pop(item, None) is None:
+        entry = self._waiting.pop(item, None)
+        if entry is None:
             return False
         # The entry stays in its lane and is skipped as stale when it is reached.
+        entry.item = None  # which may be large
         if (self._entries - len(self._waiting)) % _DROP_HEADS_EVERY == 0:
             # This drops stale heads, so discarding a backlog in order needs no long sweep.
             self.oldest_due_ms()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from itertools import count, islice
 
 from hypothesis import given
@@ -24,3 +25,13 @@ def test_fifo_take_many_keeps_order_and_does_not_affect_open_iterators(steps):
         assert list(reader) == model
         del model[:taken]
         assert (len(fifo), list(fifo)) == (len(model), model)
+
+
+@given(counts, counts)
+def test_fifo_keeps_no_item_that_was_taken(taken, kept):
+    fifo = Fifo()
+    for number in range(taken + kept):
+        fifo.append({number})
+    references = [weakref.ref(item) for item in fifo]
+    fifo.take_many(taken)
+    assert [reference() is None for reference in references] == [True] * taken + [False] * kept

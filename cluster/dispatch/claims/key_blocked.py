@@ -15,8 +15,8 @@ from typing import Final, TypeAlias
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.model.records import Execution, definition_of
 
-_Place: TypeAlias = tuple[int, int, int, Execution]
-"""Due time, sequence, entry number and execution. The first three give the order."""
+_Place: TypeAlias = tuple[int, int, int]
+"""Due time, sequence and entry number. It has no execution, so a stale one keeps none in memory."""
 _Needs: TypeAlias = tuple[str, tuple[str, ...], KeyRight]
 """A task, the required worker tags, and the right to the key."""
 _Kind: TypeAlias = tuple[str, str, _Needs]
@@ -78,6 +78,7 @@ class KeyBlockedSet:
         self._lanes: dict[str, dict[str, dict[_Needs, _Lane]]] = {}
         """Lanes, keyed by the three parts of `_Kind`."""
         self._places: dict[Execution, tuple[_Lane, _Place]] = {}
+        self._by_number: dict[int, Execution] = {}
         self._back: dict[Execution, _Lane] = {}
         """Executions that were returned to the ready queue and are still there."""
         self._due_times: dict[str, _DueTimes] = {}
@@ -99,7 +100,8 @@ class KeyBlockedSet:
         if lane is None:
             lane = lanes[needs] = _Lane((queue, key, needs))
         self._number += 1
-        place = (execution.due_ms, execution.sequence, self._number, execution)
+        place = (execution.due_ms, execution.sequence, self._number)
+        self._by_number[self._number] = execution
         self._places[execution] = lane, place
         heappush(lane.heaps.setdefault(definition_of(execution).priority, []), place)
         lane.entries += 1
@@ -161,7 +163,7 @@ class KeyBlockedSet:
             heap = lane.heaps[priority]
             self._drop_stale(lane, heap)
             if heap:
-                execution = heappop(heap)[3]
+                execution = self._by_number[heappop(heap)[2]]
                 lane.entries -= 1
                 self._remove_entry(lane, execution)
                 return execution
@@ -170,6 +172,7 @@ class KeyBlockedSet:
 
     def _remove_entry(self, lane: _Lane, execution: Execution) -> None:
         _, place = self._places.pop(execution)
+        del self._by_number[place[2]]
         lane.waiting -= 1
         queue = lane.kind[0]
         due_times = self._due_times[queue]
@@ -178,8 +181,7 @@ class KeyBlockedSet:
             del self._due_times[queue]
 
     def _is_stale(self, place: _Place) -> bool:
-        found = self._places.get(place[3])
-        return found is None or found[1] is not place
+        return place[2] not in self._by_number
 
     def _drop_stale(self, lane: _Lane, heap: list[_Place]) -> None:
         while heap and self._is_stale(heap[0]):

@@ -1,7 +1,8 @@
 """A FIFO queue that can be iterated as of one moment while it keeps changing.
 
-Items are stored in append-only blocks, and taking an item only moves an offset. A copy of the list
-of blocks is therefore a snapshot of the items, and a million items are only 16,000 blocks.
+Items are stored in append-only blocks. A copy of the list of blocks is therefore a snapshot of the
+items, and a million items are only 16,000 blocks. Only the first block is never shared with an
+iterator, so that a taken item can be removed from it: an execution may hold many megabytes.
 """
 
 # Compiled with mypyc.
@@ -11,12 +12,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
 _BLOCK: Final = 64
-"""Items per block. A taken item stays in memory until its whole block is taken."""
+"""Items per block."""
 
 
 class Fifo(Generic[T]):
@@ -25,16 +26,18 @@ class Fifo(Generic[T]):
     def __init__(self) -> None:
         self._last: list[T] = []
         self._blocks: deque[list[T]] = deque([self._last])
-        self._first = self._last
+        self._first: list[Any] = self._last
         self._taken = 0
-        """How many items of the first block are gone."""
+        """How many items of the first block are gone. Their places hold None."""
 
     def __len__(self) -> int:
         return (len(self._blocks) - 1) * _BLOCK + len(self._last) - self._taken
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the current items, unaffected by later changes."""
-        return _read(list(self._blocks), self._taken, len(self._last))
+        blocks = list(self._blocks)
+        blocks[0] = self._first.copy()
+        return _read(blocks, self._taken, len(self._last))
 
     def append(self, item: T) -> None:
         """Add at the right."""
@@ -47,7 +50,8 @@ class Fifo(Generic[T]):
     @property
     def oldest(self) -> T:
         """The leftmost item; there must be one."""
-        return self._first[self._taken]
+        item: T = self._first[self._taken]
+        return item
 
     @property
     def newest(self) -> T:
@@ -57,15 +61,17 @@ class Fifo(Generic[T]):
     def take(self) -> T:
         """Remove the leftmost item; there must be one."""
         taken = self._taken
-        item = self._first[taken]
+        item: T = self._first[taken]
+        self._first[taken] = None
         self._taken = taken + 1
         if taken + 1 == _BLOCK:
+            blocks = self._blocks
+            blocks.popleft()
+            self._first = blocks.popleft().copy() if blocks else []
             self._taken = 0
-            self._blocks.popleft()
-            if not self._blocks:
-                self._last = []
-                self._blocks.append(self._last)
-            self._first = self._blocks[0]
+            if not blocks:
+                self._last = self._first
+            blocks.appendleft(self._first)
         return item
 
     def take_many(self, count: int) -> list[T]:
@@ -77,6 +83,8 @@ class Fifo(Generic[T]):
         while len(items) < count:
             last = min(self._taken + count - len(items), _BLOCK) - 1
             items += self._first[self._taken : last]
+            for place in range(self._taken, last):
+                self._first[place] = None
             self._taken = last
             items.append(self.take())
         return items

@@ -142,10 +142,6 @@ def test_deleted_records_leave_no_reference_cycles(log):
     log.cancel(recurring)
     log.apply()
     assert log.machine.job(one_shot[0]) is log.machine.job(recurring[0]) is None
-    # What is taken from a `Fifo` leaves memory with its block, 64 items.
-    later = log.create_all(*[NewJob("q", b"")] * 64)
-    log.apply(CancelJobs([created.job for created in later]))
-    log.apply()
     # The list and the argument of getrefcount; no job is left to hold them.
     assert [sys.getrefcount(payloads[at]) for at in (0, 1)] == [2, 2]
 
