@@ -153,4 +153,20 @@ RULES = (
         "if True:",
         ["test_counters_never_decrease_across_restarts_and_a_disk_replacement"],
     ),
+    Mutant(
+        "fifo-keeps-a-taken-item",
+        "A finished execution leaves memory when it leaves the state.",
+        "cluster/state/indexes/fifo.py::Fifo.take",
+        "self._first[taken] = None",
+        "pass",
+        ["test_a_node_frees_the_values_of_work_that"],
+    ),
+    Mutant(
+        "ready-queue-keeps-a-discarded-item",
+        "The leader keeps no cancelled execution in memory.",
+        "wheel/ready_queue.py::ReadyQueue.discard",
+        "entry.item = None",
+        "pass",
+        ["test_a_node_frees_the_values_of_work_that"],
+    ),
 )
