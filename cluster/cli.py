@@ -37,7 +37,7 @@ from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStor
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.roster import JoinMarker
 from timeball.cluster.runtime import timerfd as alarm
-from timeball.cluster.runtime.resources import MIB, plan_memory
+from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
 from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
 
@@ -97,6 +97,7 @@ async def _serve(settings: Settings, name: str) -> int:
 
 
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
+    configure_malloc()
     memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
     marker = JoinMarker(settings, name)
     marked = [] if settings.join else marker.found()

@@ -20,7 +20,9 @@ _STATE_PCT: Final = 40
 _MAX_BUFFER_BYTES: Final = 128 * MIB
 _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""
-_M_ARENA_MAX: Final = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_MAPPED_BYTES: Final = 4 * MIB
+"""A buffer of this size is returned to the system as soon as it is freed."""
 YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
 """The thresholds of the three generations."""
 _WANTED: Final = (65_536, 10_240)
@@ -73,8 +75,6 @@ def plan_memory(configured_mib: int, nodes_on_host: int, root: Path = Path("/"))
     The nodes on one host share its physical memory. `root` is where `/proc` and `/sys` are.
     """
     limits = [*_process_limits(root)]
-    if limits:
-        _use_one_arena()
     if configured_mib:
         return MemoryPlan.of(configured_mib * MIB, "process.memory_mib")
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -97,12 +97,6 @@ def _process_limits(root: Path) -> Iterator[tuple[int, str]]:
         if limit != resource.RLIM_INFINITY:
             unused = max(kib.get(field, 0) - kib.get("VmRSS", 0), 0) * 1024
             yield max(limit - unused - _THREAD_BYTES, 0), source
-
-
-def _use_one_arena() -> None:
-    """Keep glibc from reserving 64 MiB of address space for each thread."""
-    with contextlib.suppress(AttributeError, OSError):
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _cgroup_limits(root: Path) -> Iterator[int]:
@@ -129,6 +123,20 @@ def _lines(path: Path) -> list[str]:
         return path.read_text("utf-8", "replace").splitlines()
     except OSError:
         return []
+
+
+def configure_malloc() -> None:
+    """Keep glibc from holding memory that is not in use. Call it before any thread starts.
+
+    By default glibc raises its thresholds to the largest buffer so far, and so keeps several copies
+    of a large execution for each thread. It also reserves 64 MiB of address space for each thread.
+    """
+    with contextlib.suppress(AttributeError, OSError):
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * _MAPPED_BYTES)
+        if any(_process_limits(Path("/"))):
+            mallopt(_M_ARENA_MAX, 1)
 
 
 def configure_gc() -> None:

@@ -22,6 +22,7 @@ import msgspec
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.storage.engine import Engine
 from timeball.cluster.archive.storage.index_budget import TimedIndexBudget
+from timeball.cluster.runtime.resources import configure_malloc
 
 NICENESS = 5
 _SWITCH_S = 0.0005
@@ -46,6 +47,7 @@ def main() -> None:
     with contextlib.suppress(OSError, AttributeError):  # never take a CPU from the node
         os.nice(NICENESS)
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    configure_malloc()
     gc.freeze()
     gc.set_threshold(20_000)
     engine = Engine(TimedIndexBudget())
