@@ -227,7 +227,8 @@ async def cancel_job(call: Call) -> messages.JobCancelled:
     (status,) = await Write(call, list[CancelStatus]).propose(
         operations.CancelJobs([call.accessible_id(job_id)], force)
     )
-    executions = await _executions_of(call, job_id)
+    may_have_orphans = body.children or status is not CancelStatus.CANCELLED
+    executions = await _executions_of(call, job_id, archived=may_have_orphans)
     cleans_up = any(map(cleanup_deadline, executions))
     children = await unfinished_children(call, executions)
     if status is CancelStatus.UNKNOWN and not children:
@@ -240,12 +241,13 @@ async def cancel_job(call: Call) -> messages.JobCancelled:
     return messages.JobCancelled(str(job_id), name, len(children), cleans_up)
 
 
-async def _executions_of(call: Call, job_id: int) -> list[Execution]:
-    """A dead parent may have left memory while its children go on."""
+async def _executions_of(call: Call, job_id: int, *, archived: bool) -> list[Execution]:
+    """A dead parent may have left memory while its children go on. The archive may be slow."""
     if (job := call.job(job_id)) is not None:
         return list(call.services.state.executions_of(job))
     with suppress(Unavailable, ArchiveUnavailable):
-        if (job := await find_job(call, job_id)) is not None and job.recurrence is None:
+        job = await find_job(call, job_id) if archived else None
+        if job is not None and job.recurrence is None:
             return (await with_archived(call, job, None, 1))[0]
     return []
 

@@ -376,3 +376,15 @@ def test_archive_is_reset_when_a_recovery_has_cut_its_entries_from_the_log(
         engine.change(commands.Write(0, 0, 2, 1_000, [rows.encode(written)]))
         summary = engine.change(commands.Open(str(tmp_path), limits, incarnation, last_index))
         assert (summary.index, summary.executions) == (kept, kept)
+
+
+@virtual
+async def test_cancel_of_a_job_that_leaves_memory_does_not_wait_for_the_archive(history_nodes):
+    nodes = history_nodes("a", keep=0)
+    client = await nodes.ready()
+    job = await client.create()
+    nodes.links["a"].gate.clear()
+    async with asyncio.timeout(1):
+        assert (await client.cancel(job.job_id)).status == "cancelled"
+    assert not nodes.in_memory(job.execution_id)
+    nodes.links["a"].gate.set()
