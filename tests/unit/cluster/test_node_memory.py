@@ -1,6 +1,9 @@
 """A node finds out how much memory it has, and the smallest node decides the budget."""
 
 import asyncio
+import platform
+import subprocess
+import sys
 
 import pytest
 
@@ -65,3 +68,27 @@ async def test_smallest_node_decides_the_memory_budget_even_while_it_is_down():
     cluster.memory["c"] = MemoryPlan.of(4_096 * MIB, "")
     await cluster.start("c")
     assert await budget() == 273
+
+
+FREES_LARGE_BUFFERS = """
+import re
+from pathlib import Path
+from timeball.cluster.runtime.resources import configure_malloc
+
+def resident_mib():
+    return int(re.search(r"RssAnon:\\s+(\\d+)", Path("/proc/self/status").read_text())[1]) >> 10
+
+configure_malloc()
+before, small = resident_mib(), []
+for _ in range(2):
+    large = [b"x" * (16 << 20) for _ in range(4)]
+    small.append(b"x" * (1 << 20))
+    del large
+print(resident_mib() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is configured")
+def test_freed_large_buffers_are_returned_to_the_system():
+    kept_mib = subprocess.check_output([sys.executable, "-P", "-c", FREES_LARGE_BUFFERS])
+    assert int(kept_mib) < 16
