@@ -1,7 +1,6 @@
 """A node finds out how much memory it has, and the smallest node decides the budget."""
 
 import asyncio
-import platform
 import subprocess
 import sys
 
@@ -88,7 +87,6 @@ print(resident_mib() - before)
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is configured")
 def test_freed_large_buffers_are_returned_to_the_system():
     kept_mib = subprocess.check_output([sys.executable, "-P", "-c", FREES_LARGE_BUFFERS])
     assert int(kept_mib) < 16
