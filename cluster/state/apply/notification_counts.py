@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.notifications import (
     JOB_DIED,
     MAX_EXAMPLES,
@@ -94,6 +95,10 @@ def _awaits_ancestor(store: Store, dead: Execution) -> bool:
         if link is None or parent is None or parent.table is None:
             return False
         if link.checkpoint not in parent.table.recent_failures:
+            return False
+        call = parent.table.checkpoints[link.checkpoint]
+        is_replaced = call.child != (dead.job.id, dead.nominal_ms)
+        if is_replaced and store.level >= feature_levels.REPLACED_CHILDREN:
             return False
         if parent.state is not ExecutionState.DEAD:
             return parent.state not in TERMINAL

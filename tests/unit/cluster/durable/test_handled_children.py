@@ -108,6 +108,29 @@ async def test_death_of_a_child_that_nobody_handles_is_reported_once(
     assert counts == ([] if end == "handles it" else [1])
 
 
+@virtual
+async def test_reported_death_is_not_repeated_when_a_later_child_of_its_name_dies(history_nodes):
+    nodes = history_nodes(keep=3)
+    client = await nodes.ready()
+    hotels = NotificationCondition("job_died", queues=("hotels",))
+    await client.put_notification_rule("r", hotels, NotificationJob(queue="tell"), group_ms=5_000)
+    parent, first_id = await failed_booking(client)
+    await parent.fail()
+    await client.replay([parent.id], from_checkpoint="book")
+    parent = await Run.claim(client, "trips")
+    await parent.wait_for("book", "call", job=NewJob(queue="hotels", retry=ONCE))
+    await (await Run.claim(client, "hotels")).fail()
+    await nodes.run(2, error="Other", queue="other")
+    assert not nodes.in_memory(first_id)
+    await (await Run.claim(client, "trips")).complete()
+    counts = []
+    for _ in range(2):
+        for one in (await client.claim(worker="w", queue="tell", wait_ms=20_000)).executions:
+            counts.append(one.payload["notification"]["count"])
+            await Run(client, one).complete()
+    assert sum(counts) == 1
+
+
 @pytest.mark.parametrize("archived", [False, True])
 @virtual
 async def test_children_of_a_dead_parent_are_counted_and_cancelled_on_request(
