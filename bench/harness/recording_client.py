@@ -21,7 +21,7 @@ from timeball.client import ExecutionContext, messages
 from timeball.client.api.client import Client
 from timeball.client.messages import Failure, Hold, NewJob, Success
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request
 
 QUICK = Backoff(base_ms=20, cap_ms=150)
 """Short retry delays, so that the demo finds the next leader quickly."""
@@ -86,7 +86,7 @@ class RecordingClient(Client):
             results = [await self.create(**fields, request_id=request_id)]
         else:
             body = encode_request({"jobs": jobs, "request_id": request_id})
-            batch = Call("POST", "/v1/jobs/batch", messages.JobsCreated, body)
+            batch = HttpCall("POST", "/v1/jobs/batch", messages.JobsCreated, body)
             results = (await self._call(batch)).results
         refusal = ""
         for position, (job, created) in enumerate(zip(jobs, results, strict=True)):

@@ -11,7 +11,7 @@ from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import ApiKeyRole, Consistency
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.client.times import Duration, Time, duration_ms, instant
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request
 
 
 class ApiKeyCalls(BaseClient):
@@ -58,7 +58,7 @@ class ApiKeyCalls(BaseClient):
             expires_after_ms=expires_after_ms,
             sha256=key_digest(key).hex(),
         )
-        call = Call("POST", "/v1/apikeys", messages.ApiKeyCreated, encode_request(body))
+        call = HttpCall("POST", "/v1/apikeys", messages.ApiKeyCreated, encode_request(body))
         return replace(await self._call(call), key=key)
 
     async def api_keys(
@@ -82,4 +82,4 @@ class ApiKeyCalls(BaseClient):
             Conflict: The key is defined in the configuration file.
         """
         path = f"/v1/apikeys/{segment(name)}/revoke"
-        return await self._call(Call("POST", path, messages.ApiKeyView))
+        return await self._call(HttpCall("POST", path, messages.ApiKeyView))

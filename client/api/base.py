@@ -21,7 +21,7 @@ from timeball.client.older_servers import comparing_headers
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
-from timeball.client.transport.flow import Call, Policy, Repeat, Steps, flow, target
+from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target
 from timeball.client.transport.http import HttpTransport
 from timeball.client.transport.scopes import PerProcess, running_loop
 from timeball.client.transport.sse import StreamTransport
@@ -226,7 +226,9 @@ class BaseClient:
     ) -> T:
         """Create something. Every release recognises a repeat of this by its request id."""
         request_id, repeat = request_id or self.new_request_id(), Repeat.ALWAYS_SAFE
-        return await self._call(Call("POST", path, response_type, body, request_id, repeat=repeat))
+        return await self._call(
+            HttpCall("POST", path, response_type, body, request_id, repeat=repeat)
+        )
 
     def _pages(
         self,
@@ -246,7 +248,7 @@ class BaseClient:
 
         return paginate(read)
 
-    async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
+    async def _call(self, call: HttpCall[T], timeout_ms: Duration | None = None) -> T:
         if type(self.rng) is not SystemRandom:
             self._check_fork()
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
@@ -269,7 +271,7 @@ class BaseClient:
         return await self._call(call._replace(body=body), timeout_ms)
 
 
-def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> Call[T]:
+def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> HttpCall[T]:
     """Build a GET request. `seen_index` in the query is a log index that this client has seen.
 
     A strong read is always at least that fresh, so it can serve as a fallback. It cannot replace
@@ -283,7 +285,9 @@ def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None
     if isinstance(seen_index, int) and isinstance(min_index, int) and seen_index > min_index:
         strong_path = target(path, given | {"consistency": "strong"})
         given["min_index"] = seen_index
-    return Call("GET", target(path, given), response_type, writes=False, strong_path=strong_path)
+    return HttpCall(
+        "GET", target(path, given), response_type, writes=False, strong_path=strong_path
+    )
 
 
 def segment(text: str) -> str:

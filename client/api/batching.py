@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from timeball.client import errors
 from timeball.client.api.base import BaseClient
 from timeball.client.messages import JobCreated, JobsCreated
-from timeball.client.transport.flow import Call, Repeat, encode, pausing
+from timeball.client.transport.flow import HttpCall, Repeat, encode, pausing
 
 MAX_IN_FLIGHT = 4
 """With fewer, a few callers that each wait for their result would take turns, and be slower."""
@@ -49,7 +49,7 @@ E = TypeVar("E", asyncio.Event, threading.Event)
 
 class _Request(NamedTuple):
     request_id: str
-    call: Call[JobsCreated]
+    call: HttpCall[JobsCreated]
     places: list[int]
 
 
@@ -114,13 +114,13 @@ class _Batch(Generic[E]):
     def _new_request(self, client: BaseClient) -> _Request:
         jobs, request_id = self.jobs.copy(), client.new_request_id()
         body = encode({"jobs": list(jobs.values()), "request_id": request_id})
-        call = Call("POST", "/v1/jobs/batch", JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
+        call = HttpCall("POST", "/v1/jobs/batch", JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
         return _Request(request_id, call._replace(on_lost=self._note_lost), list(jobs))
 
     def _note_lost(self) -> None:
         self._maybe_applied = True
 
-    async def _results(self, client: BaseClient, call: Call[JobsCreated]) -> list[JobCreated]:
+    async def _results(self, client: BaseClient, call: HttpCall[JobsCreated]) -> list[JobCreated]:
         """Send a request. While a lost one may yet arrive and find room, repeat it."""
         while True:
             results = (await client._call(call, self.left_ms(client))).results
@@ -344,5 +344,5 @@ class ThreadBatcher(CreateBatcher[threading.Event]):
                 await self._send(client, batch)
 
 
-def _single_call(job: bytes, request_id: str) -> Call[JobCreated]:
-    return Call("POST", "/v1/jobs", JobCreated, job, request_id, repeat=Repeat.ALWAYS_SAFE)
+def _single_call(job: bytes, request_id: str) -> HttpCall[JobCreated]:
+    return HttpCall("POST", "/v1/jobs", JobCreated, job, request_id, repeat=Repeat.ALWAYS_SAFE)

@@ -12,7 +12,7 @@ from timeball.client.api.base import paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls, search_parameters
 from timeball.client.messages import BulkAction, BulkFilterState, BulkKind, BulkPreview, Consistency
 from timeball.client.times import Time, instant
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _WAIT_MS = 1_000
 
@@ -78,7 +78,7 @@ class BulkCalls(ExecutionCalls):
 
         def count(cursor: str | None) -> Awaitable[BulkPreview]:
             body = encode_request({**selection, "cursor": cursor})
-            return self._call(Call("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
+            return self._call(HttpCall("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
 
         total = BulkPreview(matched=0, changed=0, asked_to_stop=0, left_alone=[])
         async for part in paginate(count):
@@ -116,7 +116,7 @@ class BulkCalls(ExecutionCalls):
         selection = _selection(action, await self._fields(filters), to_queue, force)
         body = encode_request({**selection, "expected": expected})
         return await self._call(
-            Call("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
+            HttpCall("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
         )
 
     async def bulk_action(
@@ -151,7 +151,7 @@ class BulkCalls(ExecutionCalls):
 
     async def stop_bulk(self, bulk_id: str) -> BulkAction:
         """Stop a bulk action, unless it has ended. What it has done stays done."""
-        return await self._call(Call("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))
+        return await self._call(HttpCall("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))
 
 
 def _selection(

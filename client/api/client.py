@@ -38,7 +38,7 @@ from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (
-    Call,
+    HttpCall,
     Policy,
     Repeat,
     Secret,
@@ -260,5 +260,7 @@ class Client(
 
     async def _create_batch(self, jobs: msgspec.Raw) -> list[messages.JobCreated]:
         body = encode_request({"jobs": jobs, "request_id": self.new_request_id()})
-        call = Call("POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
+        call = HttpCall(
+            "POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE
+        )
         return (await self._call(call)).results

@@ -9,7 +9,7 @@ from timeball.client import messages
 from timeball.client.api.base import BaseClient, job_id_of, segment
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import OLDEST, Consistency
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 from timeball.client.transport.sse import follow_events
 
 
@@ -145,7 +145,7 @@ class ClusterCalls(BaseClient):
     ) -> messages.Membership:
         encoded = None if body is None else encode_request(body)
         path, repeat = f"/v1/cluster/{path}", Repeat.ALWAYS_SAFE
-        return await self._call(Call(method, path, messages.Membership, encoded, repeat=repeat))
+        return await self._call(HttpCall(method, path, messages.Membership, encoded, repeat=repeat))
 
     async def repair_time(self) -> messages.TimeRepaired:
         """Move the cluster's log time back to the present after wrong clocks pushed it ahead.
@@ -154,7 +154,7 @@ class ClusterCalls(BaseClient):
         """
         path = "/v1/cluster/repair-time"
         return await self._call(
-            Call("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
+            HttpCall("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )
 
     async def take_snapshot(self) -> messages.SnapshotBegun:
@@ -162,5 +162,5 @@ class ClusterCalls(BaseClient):
 
         Raises `Conflict` if that node is already writing one.
         """
-        call = Call("POST", "/v1/cluster/snapshot", messages.SnapshotBegun, writes=False)
+        call = HttpCall("POST", "/v1/cluster/snapshot", messages.SnapshotBegun, writes=False)
         return await self._call(call)

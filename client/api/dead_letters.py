@@ -14,7 +14,7 @@ from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Time, instant
-from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
 
 
 class DeadFilters(TypedDict, total=False):
@@ -100,7 +100,7 @@ class DeadLetterCalls(ExecutionCalls):
         results: list[messages.Replayed] = []
         for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
             body = encode_request({"execution_ids": batch, **options})
-            call = Call("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
+            call = HttpCall("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
                 response = await self._call(call)
             log_warnings(response.warnings)
@@ -112,7 +112,7 @@ class DeadLetterCalls(ExecutionCalls):
         results: list[messages.Purged] = []
         for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
             body = encode_request({"execution_ids": batch})
-            call = Call("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
+            call = HttpCall("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
             results.extend((await self._call(call)).results)
         return results
 
@@ -170,7 +170,7 @@ class DeadLetterCalls(ExecutionCalls):
             body = encode_request({**chosen, "limit": size, "cursor": cursor})
             path, repeat = f"/v1/dead/{verb}-matching", Repeat.NEW_EFFECT
             return self._call(
-                Call("POST", path, messages.DeadMoved, body, prefer=prefer, repeat=repeat)
+                HttpCall("POST", path, messages.DeadMoved, body, prefer=prefer, repeat=repeat)
             )
 
         try:

@@ -17,7 +17,7 @@ from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration
-from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
 from timeball.client.transport.sse import follow_stream
 
 _PAGE_TYPES: dict[str, Any] = {
@@ -81,7 +81,9 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         request_id = "" if idempotency_key is None else self.new_request_id()
         while True:
             body, safe = encode_request(message), Repeat.ALWAYS_SAFE
-            call = Call("POST", "/v1/messages", messages.MessageSent, body, request_id, repeat=safe)
+            call = HttpCall(
+                "POST", "/v1/messages", messages.MessageSent, body, request_id, repeat=safe
+            )
             try:
                 with needing_durable_tasks():
                     return await self._call(call)
@@ -98,7 +100,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/end-sleep"
         body = encode_request(messages.EndSleep(name))
         with needing_durable_tasks():
-            return await self._call(Call("POST", path, messages.SleepEnded, body))
+            return await self._call(HttpCall("POST", path, messages.SleepEnded, body))
 
     async def checkpoints(
         self,

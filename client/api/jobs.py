@@ -13,7 +13,7 @@ from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.messages import Consistency
 from timeball.client.times import Time
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 
 class JobCalls(ExecutionCalls):
@@ -109,7 +109,7 @@ class JobCalls(ExecutionCalls):
         """
         path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id))}/cancel"
         body = encode_request(messages.JobCancel(force, children)) if force or children else None
-        return await self._call(Call("POST", path, messages.JobCancelled, body))
+        return await self._call(HttpCall("POST", path, messages.JobCancelled, body))
 
     async def send_outbox_rows(
         self, rows: Sequence[messages.OutboxRow], *, seen_index: int, watched: Sequence[str] = ()
@@ -124,10 +124,10 @@ class JobCalls(ExecutionCalls):
         fields = {"rows": list(rows), "seen_index": seen_index}
         body = encode_request({**fields, "watched": list(watched)} if watched else fields)
         path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
-        return await self._call(Call("POST", path, messages.RowsSent, body, repeat=safe))
+        return await self._call(HttpCall("POST", path, messages.RowsSent, body, repeat=safe))
 
     async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:
         """Let the cluster forget up to 1,000 rows that are durably marked as sent. For relays."""
         body = encode_request({"keys": list(keys)})
         path, safe = "/v1/outbox/release", Repeat.ALWAYS_SAFE
-        return await self._call(Call("POST", path, messages.RowsReleased, body, repeat=safe))
+        return await self._call(HttpCall("POST", path, messages.RowsReleased, body, repeat=safe))

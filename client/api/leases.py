@@ -12,7 +12,7 @@ from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import (
-    Call,
+    HttpCall,
     Lane,
     Repeat,
     encode_batches,
@@ -139,7 +139,7 @@ class LeaseCalls(BaseClient):
         for batch in in_batches(items):
             body = encode_request({"items": batch})
             path = "/v1/executions/heartbeat"
-            call = Call(
+            call = HttpCall(
                 "POST", path, messages.HeartbeatAnswers, body, writes=False, lane=Lane.LEASES
             )
             results.extend((await self._call(call, timeout_ms)).results)
@@ -163,10 +163,12 @@ _Held = messages.Hold | messages.Success | messages.Failure | messages.Suspensio
 
 def lease_call(
     path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
-) -> Call[T]:
+) -> HttpCall[T]:
     """Build a write that a node recognises by its request id or its fencing tokens."""
     lane, repeat = Lane.LEASES, Repeat.ALWAYS_SAFE
-    return Call("POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, lane=lane, repeat=repeat)
+    return HttpCall(
+        "POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, lane=lane, repeat=repeat
+    )
 
 
 def _expand_minimal(

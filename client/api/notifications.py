@@ -6,7 +6,7 @@ from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency, NotificationCondition, NotificationJob
 from timeball.client.times import Duration, duration_ms, normalized
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request
 
 _RULES = "/v1/notification-rules"
 
@@ -55,7 +55,7 @@ class NotificationCalls(BaseClient):
             owner=owner,
         )
         path, result = f"{_RULES}/{segment(name)}", messages.NotificationRuleChanged
-        return await self._call(Call("PUT", path, result, encode_request(body)))
+        return await self._call(HttpCall("PUT", path, result, encode_request(body)))
 
     async def notification_rules(
         self, *, consistency: Consistency = "applied", min_index: int = 0
@@ -67,9 +67,9 @@ class NotificationCalls(BaseClient):
     async def delete_notification_rule(self, name: str) -> messages.NotificationRuleChanged:
         """Delete a rule, and cancel its undelivered notifications. Raises `NotFound`."""
         path = f"{_RULES}/{segment(name)}"
-        return await self._call(Call("DELETE", path, messages.NotificationRuleChanged))
+        return await self._call(HttpCall("DELETE", path, messages.NotificationRuleChanged))
 
     async def send_test_notification(self, name: str) -> messages.NotificationTestSent:
         """Create a rule's job with a test notification. `wait` for it to learn the outcome."""
         path = f"{_RULES}/{segment(name)}/test"
-        return await self._call(Call("POST", path, messages.NotificationTestSent))
+        return await self._call(HttpCall("POST", path, messages.NotificationTestSent))

@@ -13,7 +13,7 @@ from timeball.client.api.base import BaseClient, segment
 from timeball.client.errors import MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
 from timeball.client.times import caller_level
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _WARNINGS = {
     "worker": "no worker has ever served queue %(queue)r, so this job waits: check the name, or "
@@ -130,7 +130,7 @@ class QueueCalls(BaseClient):
     ) -> list[messages.DeclarationResult]:
         """Declare the queue limits of a program's code. Workers do this for `App.queue`."""
         body, reply = encode_request(declarations), messages.SchedulesDeclared
-        call = Call("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
+        call = HttpCall("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return (await self._call(call)).results
         except MethodNotAllowed:
@@ -169,5 +169,5 @@ class QueueCalls(BaseClient):
         self, method: str, name: str, verb: str, body: bytes | None, if_version: int | None
     ) -> messages.QueueDetails:
         path = f"/v1/queues/{segment(name)}{verb}"
-        call = Call(method, path, messages.QueueDetails, body, if_version=if_version)
+        call = HttpCall(method, path, messages.QueueDetails, body, if_version=if_version)
         return await self._call(call)

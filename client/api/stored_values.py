@@ -26,7 +26,7 @@ from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, o
 from timeball.client.store.references import Extraction, needs_store
 from timeball.client.store.sweep import StoreCleaned, Sweep
 from timeball.client.times import Duration, duration_ms
-from timeball.client.transport.flow import Call, Lane, encode, encode_request, pausing
+from timeball.client.transport.flow import HttpCall, Lane, encode, encode_request, pausing
 from timeball.client.transport.scopes import PerProcess
 
 log = logging.getLogger("timeball.client")
@@ -130,14 +130,14 @@ class StoreCalls(BaseClient):
     async def _sweep(self, store: Store, sweep: Sweep) -> StoreCleaned:
         while prefixes := await self._transfer(store, sweep.next_prefixes, retries=False):
             body = encode(messages.StoredPrefixes(prefixes))
-            call = Call("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
+            call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
             found = await self._call(call._replace(wait_ms=_SEARCH_MS, once=True))
             await self._transfer(store, partial(sweep.apply, found), retries=False)
         return sweep.result
 
     # --- writing -----------------------------------------------------------------------------
 
-    async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
+    async def _call(self, call: HttpCall[T], timeout_ms: Duration | None = None) -> T:
         # An outbox's row holds its values itself, and its relay moves them.
         if call.body and needs_store(call.body) and not self.is_transactional:
             limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")

@@ -16,7 +16,7 @@ from timeball.client.api.jobs import JobCalls
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 from timeball.client.transport.http import AsyncTransport
 
 log = logging.getLogger("timeball.client")
@@ -187,7 +187,7 @@ class TimetableCalls(JobCalls):
             messages.BackfillRequest(instant(start, "start"), instant(until, "until"))
         )
         path = f"/v1/jobs/{job_segment(job_id)}/backfill"
-        return await self._call(Call("POST", path, messages.JobBackfilled, body))
+        return await self._call(HttpCall("POST", path, messages.JobBackfilled, body))
 
     async def explain_job(
         self,
@@ -221,7 +221,9 @@ class TimetableCalls(JobCalls):
         after = None if after is None else instant(after, "after")
         preview = messages.SchedulePreview(schedule=schedule, after=after, count=count)
         path, body = "/v1/schedules/preview", encode_request(preview)
-        return await self._call(Call("POST", path, messages.SchedulePreviewed, body, writes=False))
+        return await self._call(
+            HttpCall("POST", path, messages.SchedulePreviewed, body, writes=False)
+        )
 
     async def schedules(
         self,
@@ -263,7 +265,7 @@ class TimetableCalls(JobCalls):
         """
         body = encode_request(messages.ScheduleCheck(list(jobs), reserved))
         path = "/v1/schedules/check?consistency=strong"
-        call = Call("POST", path, messages.ScheduleChecked, body, writes=False)
+        call = HttpCall("POST", path, messages.ScheduleChecked, body, writes=False)
         return (await self._call(call, timeout_ms)).results
 
     async def apply_schedules(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
@@ -272,7 +274,7 @@ class TimetableCalls(JobCalls):
         If the check of any job fails, its result is "refused" and nothing is changed.
         """
         path, body = "/v1/schedules/apply", encode_request(request)
-        call = Call("POST", path, messages.SchedulesApplied, body, repeat=Repeat.ALWAYS_SAFE)
+        call = HttpCall("POST", path, messages.SchedulesApplied, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return await self._call(call._replace(writes=not request.dry_run))
         except TimeballError as error:
@@ -296,7 +298,7 @@ class TimetableCalls(JobCalls):
         self, declaration: messages.ScheduleDeclaration
     ) -> list[messages.DeclarationResult]:
         path, body = "/v1/schedules/declare", encode_request(declaration)
-        call = Call("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
+        call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results
 
     async def _change(
@@ -304,5 +306,5 @@ class TimetableCalls(JobCalls):
     ) -> messages.JobChanged:
         path, body = f"/v1/jobs/{target}", encode_request(request)
         return await self._call(
-            Call(method, path, messages.JobChanged, body, if_version=if_version)
+            HttpCall(method, path, messages.JobChanged, body, if_version=if_version)
         )

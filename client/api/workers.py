@@ -8,7 +8,7 @@ from timeball.client import messages
 from timeball.client.api.base import BaseClient, read_call, segment
 from timeball.client.messages import Consistency
 from timeball.client.times import Duration, duration_ms
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request
 
 
 class WorkerCalls(BaseClient):
@@ -62,7 +62,7 @@ class WorkerCalls(BaseClient):
         """Add a worker's details to the list of workers. `Worker` does this every ten seconds."""
         body = messages.WorkerDescription(queues=list(queues), host=host, version=version)
         path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
-        call = Call("PUT", path, reply, encode_request(body), writes=False)
+        call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
 
     async def cancellations(
@@ -80,7 +80,9 @@ class WorkerCalls(BaseClient):
         self, name: str, *, timeout_ms: Duration | None = None
     ) -> messages.WorkerRemoved:
         """Remove a worker that has stopped from the list of workers. `Worker` does this itself."""
-        call = Call("DELETE", f"/v1/workers/{segment(name)}", messages.WorkerRemoved, writes=False)
+        call = HttpCall(
+            "DELETE", f"/v1/workers/{segment(name)}", messages.WorkerRemoved, writes=False
+        )
         return await self._call(call, timeout_ms)
 
     async def worker(
@@ -110,4 +112,4 @@ class WorkerCalls(BaseClient):
 
     async def _instruct(self, name: str, verb: str) -> messages.WorkerDetails:
         path = f"/v1/workers/{segment(name)}/{verb}"
-        return await self._call(Call("POST", path, messages.WorkerDetails))
+        return await self._call(HttpCall("POST", path, messages.WorkerDetails))

@@ -17,7 +17,7 @@ from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
 from timeball.client.store.references import movable_bytes
 from timeball.client.times import Duration
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import HttpCall, encode_request
 
 
 class WorkflowCalls(ExecutionCalls):
@@ -163,7 +163,7 @@ class WorkflowCalls(ExecutionCalls):
         """
         body = encode_request(messages.WorkflowCancel(force))
         path = f"{_path(workflow_id)}/cancel"
-        return await self._call(Call("POST", path, messages.WorkflowChanged, body))
+        return await self._call(HttpCall("POST", path, messages.WorkflowChanged, body))
 
     async def retry_workflow(self, workflow_id: str) -> messages.WorkflowChanged:
         """Run the failed steps of an ended workflow again, and the steps that follow them.
@@ -171,7 +171,7 @@ class WorkflowCalls(ExecutionCalls):
         Other finished steps keep their results. Raises `NotFound`, or `Conflict` while it runs.
         """
         path = f"{_path(workflow_id)}/retry"
-        changed = await self._call(Call("POST", path, messages.WorkflowChanged))
+        changed = await self._call(HttpCall("POST", path, messages.WorkflowChanged))
         log_warnings(changed.warnings)
         return changed
 

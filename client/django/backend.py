@@ -23,16 +23,15 @@ from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
-from timeball.client.django.jobs import Call, DjangoTask, TaskResult
+from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
-from timeball.client.hooks.enqueue import Call as OutgoingCall
-from timeball.client.hooks.enqueue import prepare
+from timeball.client.hooks.enqueue import OutgoingCall, prepare
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
-from timeball.client.outbox.table import StoredRow, Table
+from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.validation import check_size
 from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope, Task
@@ -113,7 +112,7 @@ class TimeballBackend(backends.BaseTaskBackend):
         warns = self.options.get("ENQUEUE_ON_COMMIT") is not False
         outbox = _open_outbox(self.options.get("URLS"), warns=warns)
         waits_for = [] if outbox else self._transactions_to_wait_for(task)
-        call = Call(
+        call = DjangoCall(
             args=normalize_json(args),
             kwargs=normalize_json(kwargs),
             backend=self.alias,
@@ -179,7 +178,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             execution = self.client.execution(execution_id, consistency="strong")
             stored = self.client.job(execution.job_id).payload
             envelope = msgspec.convert(self.client._load_payload(stored), Envelope)
-            call = msgspec.convert(envelope.args.get("call"), Call)
+            call = msgspec.convert(envelope.args.get("call"), DjangoCall)
         except (NotFound, InvalidRequest, msgspec.ValidationError):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         call = call.map_arguments(jobs.from_stored)
@@ -289,7 +288,9 @@ class _Unsent(NamedTuple):
         """Return a result that is ready, or has failed if the cluster refused the row."""
         job = msgspec.msgpack.decode(self.body, type=NewJob)
         envelope = msgspec.convert(job.payload, Envelope)
-        call = msgspec.convert(envelope.args.get("call"), Call).map_arguments(jobs.from_stored)
+        call = msgspec.convert(envelope.args.get("call"), DjangoCall).map_arguments(
+            jobs.from_stored
+        )
         result = jobs.new_result(_find(envelope.task), call, "", job.queue)
         if self.row.result is not None and self.row.result.problem is not None:
             jobs.update(result, status=base.TaskResultStatus.FAILED)
@@ -322,7 +323,7 @@ def _when_committed(alias: str | None, action: Callable[[], object]) -> None:
 def _find_row(result_id: str) -> _Unsent | str:
     """Return a result's row, or its execution id if it has one; "" if no outbox has the row."""
     for alias in adapter.aliases():
-        table = Table(adapter.shared(alias))
+        table = OutboxTable(adapter.shared(alias))
         body, row = table.body(result_id), table.find(result_id)  # a send erases the body
         if row is not None and row.result is not None and row.result.job is not None:
             return row.result.job.execution_id

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.django import jobs
-from timeball.client.django.jobs import Call, DjangoTask, TaskResult
+from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base, root, signals
 from timeball.client.handlers.context import (
     ExecutionCancelled,
@@ -36,7 +36,7 @@ from timeball.client.tasks import Task
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     """Return the task that runs the jobs of a Django task."""
 
-    def run(call: Call) -> object:
+    def run(call: DjangoCall) -> object:
         context = current_execution()
         earlier = (
             context.sync_client.execution(context.execution_id) if context.attempt > 1 else None
@@ -51,7 +51,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
             raise attempt.fail(error) from None
         return attempt.succeed(value)
 
-    async def run_async(call: Call) -> object:
+    async def run_async(call: DjangoCall) -> object:
         context = current_execution()
         earlier = (
             await context.client.execution(context.execution_id) if context.attempt > 1 else None
@@ -89,7 +89,11 @@ class _Attempt:
     """One attempt of a Django task. It keeps the `TaskResult` current and sends the signals."""
 
     def __init__(
-        self, task: DjangoTask, call: Call, context: ExecutionContext, earlier: ExecutionView | None
+        self,
+        task: DjangoTask,
+        call: DjangoCall,
+        context: ExecutionContext,
+        earlier: ExecutionView | None,
     ) -> None:
         self._context = context
         call = call.map_arguments(jobs.from_stored)

@@ -47,7 +47,7 @@ _MAX_DEPTH = 58
 """A payload may be 64 levels deep, and an argument is inside its envelope."""
 
 
-class Call(msgspec.Struct, frozen=True, omit_defaults=True):
+class DjangoCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `args` of the envelope of a Django task's job: all that its `TaskResult` shows."""
 
     args: list[Any]
@@ -59,7 +59,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True):
     result_id: str = ""
     """Set if the result needed an id before its job existed. Otherwise that is the execution id."""
 
-    def map_arguments(self, convert: Callable[[Any], Any]) -> Call:
+    def map_arguments(self, convert: Callable[[Any], Any]) -> DjangoCall:
         """Return a copy in which each argument is converted."""
         kwargs = {str.__str__(name): convert(value) for name, value in self.kwargs.items()}
         return msgspec.structs.replace(self, args=list(map(convert, self.args)), kwargs=kwargs)
@@ -90,7 +90,7 @@ def _not_before(earlier: datetime | None, moment: datetime | None) -> datetime |
     return max(earlier, moment) if earlier and moment else moment
 
 
-def new_result(task: DjangoTask, call: Call, execution_id: str, queue: str) -> TaskResult:
+def new_result(task: DjangoTask, call: DjangoCall, execution_id: str, queue: str) -> TaskResult:
     """Return the result of a call that has not been attempted. `task` may have other options."""
     return base.TaskResult(
         task=dataclasses.replace(

@@ -29,7 +29,7 @@ from timeball.client.durable.branches import Task, Timer
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.raised import how_to_run_again
-from timeball.client.durable.table import Table
+from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
@@ -48,7 +48,7 @@ class _Cancellation(NamedTuple):
 class Interruptions:
     """The cancellations and timers of one lease. Only async calls have any."""
 
-    def __init__(self, context: ExecutionContext, table: Table) -> None:
+    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
         self._context = context
         self._table = table
         self.unfinished: dict[str, Task] = {}
@@ -229,7 +229,7 @@ class Cleanup:
     Nothing is stored about this point, because each replay finds it again.
     """
 
-    def __init__(self, context: ExecutionContext, table: Table) -> None:
+    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
         self.is_due = context.cleaning_up
         self.has_begun = False
         """Whether the cancellation has been raised."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from timeball.client.durable.branches import is_ordered
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.table import Table
+from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint
@@ -102,7 +102,7 @@ def tried_marker(name: str) -> str:
 class Changes:
     """Compares one call of a handler with the checkpoints that it began with."""
 
-    def __init__(self, context: ExecutionContext, table: Table) -> None:
+    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
         self._context = context
         self._table = table
         self._first_hashes: dict[str, int] = {}

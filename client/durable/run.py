@@ -42,7 +42,7 @@ from timeball.client.durable.raised import (
     encode_error,
     marker_of,
 )
-from timeball.client.durable.table import Table, copied
+from timeball.client.durable.table import CheckpointTable, copied
 from timeball.client.durable.waits import Waits
 from timeball.client.durable.writers import Writer, writer_over
 from timeball.client.errors import InvalidRequest
@@ -78,7 +78,7 @@ class DurableRun:
         self._writer = writer
         self._context = context
         self._decision = decision = Decision(context)
-        self._table = Table(writer, context, decision)
+        self._table = CheckpointTable(writer, context, decision)
         self.execution_id = context.execution_id
         self._interruptions = Interruptions(context, self._table)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)

@@ -113,7 +113,7 @@ class ScriptCalls:
                     return Finished()
                 case channel.Receive(name, timeout_ms):
                     return _printed(await run.receive(name, object, timeout_ms=timeout_ms))
-                case channel.Call(name, job):
+                case channel.CallChild(name, job):
                     return _printed(await run.call(name, msgspec.msgpack.decode(job, type=NewJob)))
                 case channel.Snooze(delay_ms):
                     raise Snooze(timedelta(milliseconds=delay_ms))

@@ -52,7 +52,7 @@ class Receive(Request, frozen=True):
     timeout_ms: int | None
 
 
-class Call(Request, frozen=True):
+class CallChild(Request, frozen=True, tag="Call"):
     """Waits for a child job."""
 
     name: str
@@ -87,7 +87,7 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     problem: str = ""
 
 
-AnyRequest = Checkpoint | Sleep | Receive | Call | Snooze | Misuse
+AnyRequest = Checkpoint | Sleep | Receive | CallChild | Snooze | Misuse
 
 
 def encode_line(message: Request | RunCommand | Finished) -> bytes:

@@ -41,7 +41,7 @@ _MAX_UNSTORED = 256
 _ENQUEUES_PER_VALUE = 200
 
 
-class Table:
+class CheckpointTable:
     """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
 
     def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:

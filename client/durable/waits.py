@@ -30,7 +30,7 @@ from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions
-from timeball.client.durable.table import Table
+from timeball.client.durable.table import CheckpointTable
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Suspended
@@ -72,7 +72,7 @@ class Waits:
         writer: Writer,
         context: ExecutionContext,
         decision: Decision,
-        table: Table,
+        table: CheckpointTable,
         interruptions: Interruptions,
     ) -> None:
         self.before_suspending: Callable[[], None] = lambda: None
@@ -224,7 +224,7 @@ class Waits:
             self._held -= 1
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
-        """Return the current state of a wait, as `Table.write` does."""
+        """Return the current state of a wait, as `CheckpointTable.write` does."""
         self.add_in_flight(1)
         try:
             return await self._table.write(call, call.poll(), blocking)

@@ -62,7 +62,7 @@ class OutgoingJob:
         return MappingProxyType(self.task.arguments(copy.deepcopy(call.args), call.types))
 
 
-class Call(NamedTuple):
+class OutgoingCall(NamedTuple):
     """A job to prepare. `task` is None for a job that no `Task` made, which has no hooks."""
 
     task: Any
@@ -86,7 +86,7 @@ def needs_preparing(*tasks: Any) -> bool:
     return bool(PROPAGATORS) or (type(payload) is dict and "headers" in payload)
 
 
-def prepare(calls: Iterable[Call]) -> list[Any]:
+def prepare(calls: Iterable[OutgoingCall]) -> list[Any]:
     """Return the jobs to send. Raises what a hook raises, or an error about the headers."""
     batch = _Batch(calls)
     for hook, outgoing in batch.hooks():
@@ -94,7 +94,7 @@ def prepare(calls: Iterable[Call]) -> list[Any]:
     return batch.jobs()
 
 
-async def aprepare(calls: Iterable[Call]) -> list[Any]:
+async def aprepare(calls: Iterable[OutgoingCall]) -> list[Any]:
     """Like `prepare`, without blocking the event loop."""
     batch, caller = _Batch(calls), AsyncCaller()
     for hook, outgoing in batch.hooks():
@@ -102,7 +102,9 @@ async def aprepare(calls: Iterable[Call]) -> list[Any]:
     return batch.jobs()
 
 
-def send_prepared(client: object, calls: Sequence[Call], send: Callable[[list[Any]], Any]) -> Any:
+def send_prepared(
+    client: object, calls: Sequence[OutgoingCall], send: Callable[[list[Any]], Any]
+) -> Any:
     """Return `send(jobs)` for a `SyncClient`, or a coroutine that awaits it for a `Client`."""
 
     async def awaited() -> Any:
@@ -114,12 +116,12 @@ def send_prepared(client: object, calls: Sequence[Call], send: Callable[[list[An
 def create_prepared(client: object, task: Any, create: partial[Any]) -> Any:
     """Like `send_prepared`, for a `create` that has been given its payload and options."""
     fields = {k: v for k, v in create.keywords.items() if v is not None and k != "request_id"}
-    calls = [Call(task, NewJob(**fields))]
+    calls = [OutgoingCall(task, NewJob(**fields))]
     return send_prepared(client, calls, lambda jobs: create(payload=jobs[0].payload))
 
 
 class _Batch:
-    def __init__(self, calls: Iterable[Call]) -> None:
+    def __init__(self, calls: Iterable[OutgoingCall]) -> None:
         running = EXECUTION.get(None)
         inherited = {} if running is None else headers_in(running.payload)
         self._context = {name: value for name, value in inherited.items() if is_passed_on(name)}
@@ -137,7 +139,7 @@ class _Batch:
     def jobs(self) -> list[NewJob]:
         return [call.job if one is None else self._job(one) for call, one in self._calls]
 
-    def _outgoing(self, call: Call) -> OutgoingJob | None:
+    def _outgoing(self, call: OutgoingCall) -> OutgoingJob | None:
         payload = call.job.payload
         if not isinstance(payload, TaskCall) or not (self._context or call.hooks):
             return None

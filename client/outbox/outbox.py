@@ -15,7 +15,7 @@ from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
 from timeball.client.messages.durations import either
 from timeball.client.outbox import adapters, table
 from timeball.client.outbox.adapters.base import Database, Engine
-from timeball.client.outbox.table import State, StoredRow, Table
+from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
 from timeball.client.times import Duration, duration_ms
 
@@ -131,13 +131,13 @@ class Outbox:
 
         A change of a schedule stays refused, because it could undo a later one: discard it.
         """
-        return self._change(keys, Table.retry)
+        return self._change(keys, OutboxTable.retry)
 
     def discard(self, keys: Iterable[str]) -> list[str]:
         """Give up refused rows, and erase their arguments. Return the keys of those that were."""
         return self._change(keys, lambda rows, key: rows.discard({key: _DISCARDED}))
 
-    def _change(self, keys: Iterable[str], change: Callable[[Table, str], None]) -> list[str]:
+    def _change(self, keys: Iterable[str], change: Callable[[OutboxTable, str], None]) -> list[str]:
         if isinstance(keys, str):
             raise TypeError(f"expected a list of keys, such as [{keys!r}]")
         changed = []
@@ -151,9 +151,9 @@ class Outbox:
         return changed
 
     @contextmanager
-    def _table(self) -> Iterator[Table]:
+    def _table(self) -> Iterator[OutboxTable]:
         with closing(self.database.connect()) as link:
-            yield Table(link)
+            yield OutboxTable(link)
 
 
 def as_outboxes(given: Outbox | Sequence[Outbox] | None) -> tuple[Outbox, ...]:

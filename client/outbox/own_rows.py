@@ -22,7 +22,7 @@ from timeball.client.messages import Idempotency
 from timeball.client.outbox.adapters.base import Database, in_transaction
 from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
-from timeball.client.outbox.table import BATCH, NewRow, Table
+from timeball.client.outbox.table import BATCH, NewRow, OutboxTable
 from timeball.client.transport.scopes import PerProcess
 
 _CHECK_S = 0.001
@@ -77,7 +77,7 @@ class _OwnRows:
                 SyncClient(self._cluster, timeout_ms=REQUEST_TIMEOUT_MS) as client,
                 closing(self._database.connect()) as link,
             ):
-                self._serve(Table(link), client)
+                self._serve(OutboxTable(link), client)
         except Exception as error:  # noqa: BLE001 - each driver has its own
             self._paused_until_s = time.monotonic() + _FAILED_S
             log.info(
@@ -89,7 +89,7 @@ class _OwnRows:
             self._written.clear()
             self._open.clear()
 
-    def _serve(self, table: Table, client: SyncClient) -> None:
+    def _serve(self, table: OutboxTable, client: SyncClient) -> None:
         sender = Sender(table, client)
         sender.refresh()
         while self._open or self._wait_for_write(table):
@@ -99,7 +99,7 @@ class _OwnRows:
             elif self._open:
                 time.sleep(_CHECK_S)
 
-    def _wait_for_write(self, table: Table) -> bool:
+    def _wait_for_write(self, table: OutboxTable) -> bool:
         """Return False after `_IDLE_S`, or once the relay has stopped, as at the end of a test."""
         until_s = time.monotonic() + _IDLE_S
         while not self._wake.wait(_LOOK_S):

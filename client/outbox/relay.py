@@ -17,7 +17,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
 from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
-from timeball.client.outbox.table import LEASE_MS, Table, now_ms
+from timeball.client.outbox.table import LEASE_MS, OutboxTable, now_ms
 
 _TEND_S = LEASE_MS / 3_000
 """How often the active relay renews its lease and cleans up."""
@@ -77,7 +77,7 @@ class Relay:
                     self._failed(error)
 
     def _use(self, link: Link, client: SyncClient) -> None:
-        table = Table(link)
+        table = OutboxTable(link)
         sender = Sender(table, client)
         while not self._stopped.is_set():
             try:
@@ -89,7 +89,7 @@ class Relay:
         if (table.relay() or [""])[0] == self._name:
             table.take_lease(self._name, "")
 
-    def _serve(self, link: Link, table: Table, sender: Sender) -> None:
+    def _serve(self, link: Link, table: OutboxTable, sender: Sender) -> None:
         tend_s = yield_until_s = busy_s = 0.0
         min_poll_s, max_poll_s = _POLL_S[link.dialect]
         while not self._stopped.is_set():
@@ -109,7 +109,7 @@ class Relay:
             if sender.lacks_permission:
                 yield_until_s = busy_s + 3 * _TEND_S
 
-    def _tend(self, table: Table, sender: Sender) -> None:
+    def _tend(self, table: OutboxTable, sender: Sender) -> None:
         sender.release()
         until_s = time.monotonic() + _PRUNE_S
         while time.monotonic() < until_s:

@@ -13,7 +13,7 @@ from timeball.client.messages import RowResult, ScheduleChange
 from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.adapters.base import Borrowed, Link
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import NewRow, Table
+from timeball.client.outbox.table import NewRow, OutboxTable
 from timeball.client.outbox.validation import schedule_row
 from timeball.client.outbox.writer import Writer
 
@@ -46,12 +46,12 @@ async def takes_schedule_rows(client: Client) -> bool:
 
 def send_earlier_changes(links: Sequence[Link], client: SyncClient, name: str) -> None:
     """Make sure that no committed row changes the schedule `name` after this has returned."""
-    for table in map(Table, links):
+    for table in map(OutboxTable, links):
         if table.pending_changes(name):
             _send_or_drop(table, Sender(table, client), name)
 
 
-def _send_or_drop(table: Table, sender: Sender, name: str) -> None:
+def _send_or_drop(table: OutboxTable, sender: Sender, name: str) -> None:
     def changes(_: object = None) -> list[NewRow]:
         return table.pending_changes(name)
 

@@ -14,7 +14,7 @@ from timeball.client import errors
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.messages import MAX_BODY_BYTES, RowResult
 from timeball.client.older_servers import lacks_route
-from timeball.client.outbox.table import BATCH, NewRow, StoredRow, Table
+from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
 from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.outbox")
@@ -31,7 +31,7 @@ _MAX_PAUSED_QUEUES = 900
 class Sender:
     """A relay's side of the protocol. Any number of them may work on one table at once."""
 
-    def __init__(self, table: Table, client: SyncClient) -> None:
+    def __init__(self, table: OutboxTable, client: SyncClient) -> None:
         self._table = table
         self._client = client
         self._seen_index = 0

@@ -139,7 +139,7 @@ def inserts(dialect: str, rows: Sequence[NewRow]) -> Iterator[Statement]:
         yield sql, [value for row in part for value in (*row, changed_ms)]
 
 
-class Table:
+class OutboxTable:
     """Reads and changes committed rows."""
 
     def __init__(self, executor: Executor) -> None:

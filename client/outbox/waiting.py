@@ -14,7 +14,7 @@ from timeball.client.messages import JobCreated, WorkflowCreated
 from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, Unsent
 from timeball.client.outbox.sender import Sender, log
-from timeball.client.outbox.table import StoredRow, Table, now_ms
+from timeball.client.outbox.table import OutboxTable, StoredRow, now_ms
 from timeball.client.transport import guards
 from timeball.client.transport.http import HttpTransport
 
@@ -49,7 +49,7 @@ def is_test_cluster() -> bool:
 
 def relay_once(link: Link, client: SyncClient | None = None) -> None:
     """Send the rows that are pending, and release them."""
-    sender = Sender(Table(link), client or current_sync_client())
+    sender = Sender(OutboxTable(link), client or current_sync_client())
     with guards.holding_jobs():  # an inline task may fail, or write rows of its own
         while sender.send():
             sender.release()
@@ -89,7 +89,7 @@ def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
 
 
 def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> StoredRow | None:
-    table, began_s, pause_s = Table(link), time.monotonic(), _MIN_POLL_S
+    table, began_s, pause_s = OutboxTable(link), time.monotonic(), _MIN_POLL_S
     if is_test_cluster():
         relay_once(link)
         return table.find(key)

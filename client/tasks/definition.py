@@ -20,7 +20,12 @@ from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
 from timeball.client.handlers.run_hooks import HookMethods, run_async, run_plain
 from timeball.client.headers import checked_headers
-from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
+from timeball.client.hooks.enqueue import (
+    OutgoingCall,
+    create_prepared,
+    needs_preparing,
+    send_prepared,
+)
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, ExecutionView, NewJob, NewStep, Recurring
 from timeball.client.messages.durations import either
@@ -268,7 +273,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 raise
         create_many = creator(self.app, client).create_many
         if needs_preparing(self):
-            prepared = [Call(self, job) for job in jobs]
+            prepared = [OutgoingCall(self, job) for job in jobs]
             return self._bound(client, partial(send_prepared, client, prepared, create_many))
         return self._bound(client, partial(create_many, jobs))
 
@@ -367,7 +372,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             guard.note_task(self)
         call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
         job = NewStep(payload=call, **options)
-        return Step(self.name, job, parents, self._result_type, Call(self, job, given))
+        return Step(self.name, job, parents, self._result_type, OutgoingCall(self, job, given))
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`.

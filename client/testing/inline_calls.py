@@ -30,8 +30,8 @@ from timeball.client.hooks.registry import run_in_new_loop
 from timeball.client.middleware import HandlerMiddleware, call_through
 from timeball.client.transport.scopes import current_loop
 
-Call = Callable[[], object]
-CallPlain = Callable[[Call], Awaitable[object]]
+PlainCall = Callable[[], object]
+CallPlain = Callable[[PlainCall], Awaitable[object]]
 """Makes a blocking call on behalf of an event loop."""
 
 
@@ -39,7 +39,7 @@ def call_blocking(
     handler: HandlerSpec, middleware: Sequence[HandlerMiddleware], context: ExecutionContext
 ) -> object:
     """Run a handler to its end, and return its result."""
-    call: Call
+    call: PlainCall
     if handler.run_in != "loop" and not middleware:
         call = partial(call_plain, handler.function, context)
     elif django_project.is_ready():
@@ -90,15 +90,15 @@ async def _run(
     return result
 
 
-async def _directly(call: Call) -> object:
+async def _directly(call: PlainCall) -> object:
     return call()
 
 
 def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) -> object:
     """Run middleware in another thread's event loop, and its blocking calls in this thread."""
-    calls: SimpleQueue[tuple[Call, Future[object]] | None] = SimpleQueue()
+    calls: SimpleQueue[tuple[PlainCall, Future[object]] | None] = SimpleQueue()
 
-    def hand_back(call: Call) -> Awaitable[object]:
+    def hand_back(call: PlainCall) -> Awaitable[object]:
         future: Future[object] = Future()
         calls.put((partial(contextvars.copy_context().run, call), future))
         return asyncio.wrap_future(future)
@@ -116,7 +116,7 @@ def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) ->
         return ended.result()
 
 
-async def _with_asgiref(call: Call) -> object:
+async def _with_asgiref(call: PlainCall) -> object:
     from asgiref.sync import sync_to_async
 
     return await sync_to_async(call)()
@@ -128,7 +128,7 @@ def _in_asgiref_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
     return async_to_sync(run, force_new_loop=True)()  # the caller's loop may be blocked
 
 
-def _in_database_thread(call: Call) -> object:
+def _in_database_thread(call: PlainCall) -> object:
     """Block the running event loop while the thread of its `sync_to_async` calls makes this one."""
     from asgiref.sync import AsyncToSync, SyncToAsync
 

@@ -76,7 +76,7 @@ class Repeat(enum.Enum):
     """A node that does not recognise it may apply it to other objects."""
 
 
-class Call(NamedTuple, Generic[T]):
+class HttpCall(NamedTuple, Generic[T]):
     """A request and the type of its response."""
 
     method: str
@@ -168,7 +168,7 @@ def pausing(pause_ms: int) -> Steps[None]:
     yield Pause(pause_ms)
 
 
-def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int) -> Steps[T]:
+def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int) -> Steps[T]:
     """Retry one call until it gets a final response or its deadline passes.
 
     `timeout_ms` limits the whole call and `attempt_timeout_ms` one attempt, both in addition to the
@@ -264,7 +264,9 @@ def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: i
         policy.nodes.forwarded_to(reply.leader, now_ms)
 
 
-def _learn_as_worker(call: Call[Any], reply: Reply, url: str, policy: Policy, sent_ms: int) -> None:
+def _learn_as_worker(
+    call: HttpCall[Any], reply: Reply, url: str, policy: Policy, sent_ms: int
+) -> None:
     """Record the response time, and that a node which did not forward is the leader."""
     nodes, now_ms = policy.nodes, policy.now_ms()
     if call.writes and not call.wait_ms:
@@ -273,7 +275,7 @@ def _learn_as_worker(call: Call[Any], reply: Reply, url: str, policy: Policy, se
         nodes.forwarded_to(url, now_ms)
 
 
-def _accept(reply: Reply, attempts: Attempts, call: Call[T]) -> T:
+def _accept(reply: Reply, attempts: Attempts, call: HttpCall[T]) -> T:
     """Return the value of a successful response, unless it may be that of a second effect."""
     value = _decode(reply, call.response_type, attempts.url)
     attempts.succeeded()
@@ -286,7 +288,7 @@ def _accept(reply: Reply, attempts: Attempts, call: Call[T]) -> T:
     return value
 
 
-def _headers(call: Call[Any]) -> dict[str, str]:
+def _headers(call: HttpCall[Any]) -> dict[str, str]:
     headers = dict(_HEADERS if call.body is None else _HEADERS_WITH_BODY)
     if call.request_id:
         if not (isinstance(call.request_id, str) and call.request_id.isprintable()):
@@ -361,7 +363,7 @@ def _number(text: str, max_digits: int) -> int:
 
 
 def _rejection_error(
-    error: errors.TimeballError, reply: Reply, attempts: Attempts, call: Call[Any]
+    error: errors.TimeballError, reply: Reply, attempts: Attempts, call: HttpCall[Any]
 ) -> errors.TimeballError:
     """Return a rejection, or `OutcomeUnknown` if an earlier attempt may have been applied."""
     if not (call.writes and attempts.maybe_applied) or reply.idempotent:
@@ -399,7 +401,7 @@ def with_last_response(
 
 
 def _exhausted_error(
-    error: errors.TimeballError, attempts: Attempts, call: Call[Any]
+    error: errors.TimeballError, attempts: Attempts, call: HttpCall[Any]
 ) -> errors.TimeballError:
     """Build the error for a call with no attempts left. An unknown outcome stays unknown."""
     message = f"{error.detail} ({call.method} {call.path}, {attempts.count} attempts)"

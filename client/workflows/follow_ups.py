@@ -13,7 +13,7 @@ import msgspec
 
 from timeball.client.api.workflows import encode_steps
 from timeball.client.headers import ignoring_headers
-from timeball.client.hooks.enqueue import Call, aprepare, needs_preparing, prepare
+from timeball.client.hooks.enqueue import OutgoingCall, aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
 from timeball.client.store.references import movable_bytes
 from timeball.client.transport.flow import encode_request
@@ -43,7 +43,7 @@ class FollowUps:
 
     def __init__(self) -> None:
         self._encoded = EncodedFollowUps([], {})
-        self._waiting: deque[tuple[Context, list[Call], list[str] | None]] = deque()
+        self._waiting: deque[tuple[Context, list[OutgoingCall], list[str] | None]] = deque()
         self._graph = Graph()
         self._bytes = 0
 
@@ -69,7 +69,7 @@ class FollowUps:
         """Add independent jobs. Raises TypeError, ValueError or `InvalidRequest`."""
         self._add([as_call(job) for item in items for job in _listed(item)], None)
 
-    def _add(self, calls: list[Call], names: list[str] | None) -> None:
+    def _add(self, calls: list[OutgoingCall], names: list[str] | None) -> None:
         """Add steps with these names, or else jobs."""
         if not (self._waiting or needs_preparing(*map(_TASK, calls))):
             self._store(list(map(_JOB, calls)), names)
@@ -153,10 +153,10 @@ def _listed(item: FollowUp | Iterable[FollowUp]) -> Iterable[FollowUp]:
     return cast("Iterable[FollowUp]", item if many else (item,))
 
 
-def as_call(job: FollowUp) -> Call:
+def as_call(job: FollowUp) -> OutgoingCall:
     """Return a step or job as a job of its own. Raises TypeError or ValueError."""
     if isinstance(job, NewJob):
-        return Call(None, job)
+        return OutgoingCall(None, job)
     if not isinstance(job, Step):
         raise TypeError(f"expected task.step(...) or a NewJob, got {job!r:.80}")
     if job._parents:

@@ -21,7 +21,7 @@ from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast, get_ar
 
 import msgspec
 
-from timeball.client.hooks.enqueue import Call
+from timeball.client.hooks.enqueue import OutgoingCall
 from timeball.client.messages import NewStep, ParentResult, When
 
 INPUTS = "$inputs"
@@ -116,11 +116,11 @@ class Step(Generic[T_co]):
         job: NewStep,
         parents: Iterable[Step[Any]],
         decode: Callable[..., T_co],
-        call: Call | None = None,
+        call: OutgoingCall | None = None,
     ) -> None:
         self._task = task
         self._job = job
-        self._call = call or Call(None, job)
+        self._call = call or OutgoingCall(None, job)
         self._parents = dict.fromkeys(parents)
         self._decode = decode
         self._when: When = "success"
@@ -241,10 +241,12 @@ def _is_single_output(value: object) -> bool:
     return isinstance(value, Output) and value.added_task is None
 
 
-def calls_of(steps: Mapping[str, NewStep], known: Mapping[str, Call]) -> list[Call]:
+def calls_of(steps: Mapping[str, NewStep], known: Mapping[str, OutgoingCall]) -> list[OutgoingCall]:
     """Return rendered steps with the tasks that made them, to be prepared for sending."""
     return [
-        Call(call.task, job, call.arguments) if (call := known.get(name)) else Call(None, job)
+        OutgoingCall(call.task, job, call.arguments)
+        if (call := known.get(name))
+        else OutgoingCall(None, job)
         for name, job in steps.items()
     ]
 
@@ -254,7 +256,7 @@ class Graph:
 
     def __init__(self) -> None:
         self.names: dict[Step[Any], str] = {}
-        self.calls: dict[str, Call] = {}
+        self.calls: dict[str, OutgoingCall] = {}
         self._taken: set[str] = set()
         self._numbers: Counter[str] = Counter()
 

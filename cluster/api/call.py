@@ -28,7 +28,7 @@ DECODED_BODY_BYTES: Final = 1024 * 1024
 _SMALL_BODY_BYTES: Final = 4_096
 
 
-class Call(ScopedCall):
+class ApiCall(ScopedCall):
     """One request to one endpoint."""
 
     def __init__(
@@ -122,7 +122,7 @@ def parse_job_id(request: Request) -> int:
         raise no_such_job(request) from error
 
 
-EndpointHandler = Callable[[Call], Deferred | Awaitable[Answer]]
+EndpointHandler = Callable[[ApiCall], Deferred | Awaitable[Answer]]
 
 
 class BoundHandler:
@@ -151,7 +151,7 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        call = Call(self._services, request, query, self._decoder, self._action)
+        call = ApiCall(self._services, request, query, self._decoder, self._action)
         begun = self._handler(call)
         if isinstance(begun, Deferred):
             return begun

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import no_room_among
 from timeball.cluster.api.handler import prefers_deferring
 from timeball.cluster.api.writes import Write
@@ -54,7 +54,7 @@ _Propose = Callable[[bool], Awaitable[LettersMoved]]
 
 
 async def move_by_id(
-    call: Call, action: Action, named: Sequence[tuple[int, int]], from_checkpoint: str = ""
+    call: ApiCall, action: Action, named: Sequence[tuple[int, int]], from_checkpoint: str = ""
 ) -> list[ItemResult]:
     """Act on executions given as (job id, nominal time), and return a result for each.
 
@@ -85,14 +85,18 @@ async def move_by_id(
     return verdicts
 
 
-def _only_memory(call: Call) -> bool:
+def _only_memory(call: ApiCall) -> bool:
     """Whether letters that have left memory are out of reach."""
     is_off = call.services.archive.status().state == "off"
     return is_off or call.services.state.level < feature_levels.ARCHIVED_DEAD_LETTERS
 
 
 async def _move_some(
-    call: Call, action: Action, named: Sequence[tuple[int, int]], start: int, from_checkpoint: str
+    call: ApiCall,
+    action: Action,
+    named: Sequence[tuple[int, int]],
+    start: int,
+    from_checkpoint: str,
 ) -> list[ItemResult]:
     services = call.services
     write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved), start)
@@ -126,7 +130,7 @@ async def _move_some(
 
 
 async def move_matching(
-    call: Call, action: Action, wanted: DeadFilter, after: PagePosition | None, limit: int
+    call: ApiCall, action: Action, wanted: DeadFilter, after: PagePosition | None, limit: int
 ) -> tuple[list[ItemResult], str | None, list[str]]:
     """Act on one page of the leader's dead letters. Return the results, cursor and deferred ids.
 
@@ -182,11 +186,11 @@ async def move_matching(
     return verdicts, cursor or None, deferred_ids
 
 
-async def _handled(call: Call, action: Action, letters: list[Execution]) -> set[Execution]:
+async def _handled(call: ApiCall, action: Action, letters: list[Execution]) -> set[Execution]:
     return await handled_among(call, letters) if action is Replay else set()
 
 
-async def _warn_of_handled(call: Call, action: Action, targets: Sequence[Target]) -> None:
+async def _warn_of_handled(call: ApiCall, action: Action, targets: Sequence[Target]) -> None:
     """A child that is named by its id is replayed all the same."""
     visible = [one.dead for one in targets if one.dead and call.may_see(one.dead.job)]
     letters = [one for one in visible if one.state is ExecutionState.DEAD]
@@ -197,7 +201,7 @@ async def _warn_of_handled(call: Call, action: Action, targets: Sequence[Target]
         add_warning(call, f"the parent of {execution_id} {detail}")
 
 
-async def _warn_of_lost_children(call: Call, action: Action, targets: Sequence[Target]) -> None:
+async def _warn_of_lost_children(call: ApiCall, action: Action, targets: Sequence[Target]) -> None:
     """Without an archive, a child that has left memory is gone."""
     for job_id, _, dead, _ in targets:
         if action is Replay and job_id != NO_JOB and dead and dead.state is ExecutionState.DEAD:
@@ -205,7 +209,7 @@ async def _warn_of_lost_children(call: Call, action: Action, targets: Sequence[T
 
 
 async def _until_current(
-    call: Call, write: Write[LettersMoved], propose: _Propose, read: list[Target]
+    call: ApiCall, write: Write[LettersMoved], propose: _Propose, read: list[Target]
 ) -> list[ItemResult]:
     """Propose until the read was current. Requests take turns, or they would outdate each other.
 
@@ -219,7 +223,7 @@ async def _until_current(
     raise Overloaded("the dead letters kept changing during this request: retry", status=503)
 
 
-def _verdicts(call: Call, result: LettersMoved, targets: Sequence[Target]) -> list[ItemResult]:
+def _verdicts(call: ApiCall, result: LettersMoved, targets: Sequence[Target]) -> list[ItemResult]:
     if not isinstance(result, list):
         queues = [one.dead.job.queue for one in targets if one.dead and call.may_see(one.dead.job)]
         status = result if result in NO_ROOM else ChangeStatus.FULL
@@ -227,7 +231,7 @@ def _verdicts(call: Call, result: LettersMoved, targets: Sequence[Target]) -> li
     return result
 
 
-async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) -> list[Target]:
+async def _look_up(call: ApiCall, named: Sequence[tuple[int, int]], again: bool) -> list[Target]:
     """Find the leading executions, of which at most `MAX_ARCHIVED` are in the archive."""
     state = call.services.state
     elsewhere = some_left_memory(state)

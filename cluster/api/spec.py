@@ -130,7 +130,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     parameters: tuple[Parameter, ...] = ()
     """Query parameters and headers. Any other query parameter is rejected."""
     body: type[msgspec.Struct] | None = None
-    """The type that `Call.body` decodes."""
+    """The type that `ApiCall.body` decodes."""
     body_required: bool = True
     """If false, a missing body is decoded as `body()`."""
     idempotent: bool = False

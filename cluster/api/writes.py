@@ -4,7 +4,7 @@ is recorded in the event stream with the name of the API key that requested it.
 Below feature level 2, and without a request id, each attempt is a request of its own. A response
 carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
 
-An admin action is a request that needs the admin role and is not a GET (see `Call.action`).
+An admin action is a request that needs the admin role and is not a GET (see `ApiCall.action`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound, PreconditionFailed
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import (
     APPLIED_INDEX,
     IDEMPOTENT,
@@ -68,7 +68,7 @@ def marking_idempotent(handler: Handler, services: Services) -> Handler:
 class Write(Generic[T]):
     """One attempt of a request whose operation has a result of type `T`."""
 
-    def __init__(self, call: Call, result_type: type[T], part: int = 0) -> None:
+    def __init__(self, call: ApiCall, result_type: type[T], part: int = 0) -> None:
         """`part` tells apart the operations of a request that needs several."""
         self._call = call
         self._services = call.services
@@ -139,7 +139,7 @@ def _fingerprint(request: Request) -> bytes:
     return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()
 
 
-def audited(call: Call, operation: AdminOperation) -> AdminOperation:
+def audited(call: ApiCall, operation: AdminOperation) -> AdminOperation:
     """Wrap the operation of an admin action, so that applying it emits the event.
 
     A cluster that requires no keys records only changes to keys.
@@ -155,7 +155,7 @@ def audited(call: Call, operation: AdminOperation) -> AdminOperation:
     return Audited(call.key_name, call.action, target, parameters.get("queue", ""), operation)
 
 
-async def record_action(call: Call, target: str = "", action: str = "") -> None:
+async def record_action(call: ApiCall, target: str = "", action: str = "") -> None:
     """Record an admin action that has no log operation of its own, after it has succeeded.
 
     Only a leader can emit the event, so every node also writes the action to its process log.

@@ -31,11 +31,11 @@ class ConfigError(Exception):
         self.detail = detail
 
 
-class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class ConfigSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Base class of the file's tables."""
 
 
-class Limits(Table, frozen=True):
+class Limits(ConfigSection, frozen=True):
     """`[limits]`: limits of the replicated state. The leader's values apply to the cluster."""
 
     keep_finished: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
@@ -62,7 +62,7 @@ class Limits(Table, frozen=True):
         return ClusterSettings(**{name: getattr(self, name) for name in names})
 
 
-class Process(Table, frozen=True):
+class Process(ConfigSection, frozen=True):
     """`[process]`: settings that may differ between nodes."""
 
     data_dir: FilePath = "data/{node}"
@@ -80,7 +80,7 @@ class Process(Table, frozen=True):
     allowed_hosts: tuple[str, ...] | None = None
 
 
-class Archive(Table, frozen=True):
+class Archive(ConfigSection, frozen=True):
     """`[archive]`: what a node keeps of finished executions. Nodes may differ."""
 
     enabled: bool = True
@@ -89,7 +89,7 @@ class Archive(Table, frozen=True):
     keep_runs: Annotated[int, Meta(ge=0, le=1_000)] = 30
 
 
-class Tls(Table, frozen=True):
+class Tls(ConfigSection, frozen=True):
     """`[tls]`: certificates for HTTP and Raft. In each path, `{node}` is the node's name."""
 
     ca_file: FilePath = "ca.pem"
@@ -109,7 +109,7 @@ class Tls(Table, frozen=True):
         return self.mode != "accept"
 
 
-class StaticKey(Table, frozen=True):
+class StaticKey(ConfigSection, frozen=True):
     """`[[auth.keys]]`: an API key that is valid for as long as it is in the file."""
 
     name: Name
@@ -117,14 +117,14 @@ class StaticKey(Table, frozen=True):
     sha256: str
 
 
-class Auth(Table, frozen=True):
+class Auth(ConfigSection, frozen=True):
     """`[auth]`: whether requests need an API key."""
 
     enabled: bool = True
     keys: tuple[StaticKey, ...] = ()
 
 
-class NodeTable(Table, frozen=True):
+class NodeTable(ConfigSection, frozen=True):
     """`[[nodes]]`: one member of the cluster."""
 
     name: Name
@@ -134,7 +134,7 @@ class NodeTable(Table, frozen=True):
     http_listen: str | None = None
 
 
-class ConfigFile(Table, frozen=True):
+class ConfigFile(ConfigSection, frozen=True):
     """The whole file."""
 
     name: Name

@@ -23,7 +23,7 @@ from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.apply.durable.endings import call_outcome
 from timeball.cluster.state.archived_letters import PART_BYTES, max_parts, staging
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
 from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_of
 from timeball.cluster.state.schema import durable, feature_levels
@@ -81,7 +81,7 @@ async def record_of(
     return await _staged(call, record) if is_durable else record, len(record)
 
 
-async def children_of(call: ScopedCall, table: Table | None) -> list[Related]:
+async def children_of(call: ScopedCall, table: ExecutionTable | None) -> list[Related]:
     """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
     return await _related(call, _failed_children(call, table))
 
@@ -188,7 +188,7 @@ def _require_fitting(call: ScopedCall, size: int) -> None:
         )
 
 
-def _failed_children(call: ScopedCall, table: Table | None) -> list[tuple[int, int]]:
+def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tuple[int, int]]:
     """Return the children that a replay tries again, except those that it always creates again."""
     if table is None:
         return []
@@ -260,13 +260,15 @@ def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | Non
 
 async def _encoded(
     call: ScopedCall, archived: Archived, ended: Job | None
-) -> tuple[bytes, Table | None]:
+) -> tuple[bytes, ExecutionTable | None]:
     """Return a letter's record, and the table in it."""
     record, table = await _with_ended_calls(call, archived)
     return encode_letter(record, archived.execution, ended), table
 
 
-async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRecord, Table | None]:
+async def _with_ended_calls(
+    call: ScopedCall, archived: Archived
+) -> tuple[JobRecord, ExecutionTable | None]:
     """Add the outcomes of the children that ended after the letter was archived.
 
     The state machine does this for the children that are still in memory.
@@ -275,7 +277,7 @@ async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRe
     stored = archived.execution.table
     if stored is None or not stored.children:
         return record, stored
-    table = Table.from_record(stored.stored())
+    table = ExecutionTable.from_record(stored.stored())
     calls = {
         identity: name
         for name, job_id in stored.children.items()

@@ -15,7 +15,7 @@ from timeball.client.errors import PermissionDenied
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import SortedNames
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import QueuePredicate, is_visible
 from timeball.cluster.state.schema import feature_levels
@@ -121,7 +121,7 @@ class ScopedCall:
     def _unless_hidden(self, job: Job | None) -> Job | None:
         return job if job is not None and self.may_see(job) else None
 
-    def may_see_relative(self, table: Table, job_id: int) -> bool:
+    def may_see_relative(self, table: ExecutionTable, job_id: int) -> bool:
         """Return whether the caller may see the parent or a child of the execution with `table`."""
         if self.scope is None:
             return True

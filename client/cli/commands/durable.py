@@ -125,7 +125,7 @@ def call(
         data = read_json("null" if payload is None else payload, "--payload")
     retry = apply_retry_options(Retry(), retry_changes)
     job = NewJob(queue, data, retry=retry, timeout_ms=attempt_timeout_ms)
-    _request(channel.Call(name, msgspec.msgpack.encode(job), unchecked))
+    _request(channel.CallChild(name, msgspec.msgpack.encode(job), unchecked))
 
 
 @durable.command()

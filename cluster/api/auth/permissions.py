@@ -19,7 +19,7 @@ class Permission:
     """Any one of these roles grants it."""
     cluster_wide: bool = False
     """If true, a key that is limited to queues is refused. If false, the handler must confine such
-    a key to its queues, by reaching jobs and queues only through `Call`."""
+    a key to its queues, by reaching jobs and queues only through `ApiCall`."""
 
 
 PUBLIC = Permission(())

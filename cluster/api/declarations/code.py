@@ -22,7 +22,7 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus, Decla
 from timeball.client.messages.schedule_list import ANY_MODULE
 from timeball.client.schedule_rules import owner_conflict
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.declarations.reconcile import (
     Reconciler,
     owner_of,
@@ -53,7 +53,7 @@ class Step(NamedTuple):
 class CodeReconciler:
     """Plans the steps of one request without changing the state."""
 
-    def __init__(self, call: Call, body: messages.ScheduleDeclaration) -> None:
+    def __init__(self, call: ApiCall, body: messages.ScheduleDeclaration) -> None:
         self._call = call
         self._body = body
         self._state = call.services.state

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.declarations.code import CodeReconciler, Step
 from timeball.cluster.api.declarations.reconcile import Reconciler
 from timeball.cluster.api.parsing.job_changes import require_name_prefix
@@ -26,7 +26,7 @@ endpoints = Endpoints("timetables")
     body=messages.ScheduleCheck,
     replies={200: Reply(messages.ScheduleChecked, "One result per job, in order.")},
 )
-async def check_schedules(call: Call) -> messages.ScheduleChecked:
+async def check_schedules(call: ApiCall) -> messages.ScheduleChecked:
     """Predict each put, regardless of who owns its job."""
     body: messages.ScheduleCheck = call.body()
     for named in body.jobs:
@@ -44,7 +44,7 @@ async def check_schedules(call: Call) -> messages.ScheduleChecked:
     body=messages.ScheduleApply,
     replies={200: Reply(messages.SchedulesApplied, "What happened to each job.")},
 )
-async def apply_schedules(call: Call) -> messages.SchedulesApplied:
+async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
     """Reconcile the jobs of a schedule file or a crontab, or a part of them."""
     body: messages.ScheduleApply = call.body()
     _check_jobs(call, body.jobs)
@@ -68,7 +68,7 @@ async def apply_schedules(call: Call) -> messages.SchedulesApplied:
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
     problems=(NotFound, Conflict),
 )
-async def declare_schedules(call: Call) -> messages.SchedulesDeclared:
+async def declare_schedules(call: ApiCall) -> messages.SchedulesDeclared:
     """Plan every job before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
     body: messages.ScheduleDeclaration = call.body()
@@ -98,7 +98,7 @@ async def declare_schedules(call: Call) -> messages.SchedulesDeclared:
     return messages.SchedulesDeclared(results)
 
 
-def _check_jobs(call: Call, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
+def _check_jobs(call: ApiCall, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
     seen: set[str] = set()
     for index, named in enumerate(jobs):
         call.require_access(named.job.queue)

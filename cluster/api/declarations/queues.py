@@ -11,7 +11,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import DeclarationResult
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema import feature_levels
@@ -45,7 +45,7 @@ _REFUSALS = {
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each queue.")},
     problems=(NotFound,),
 )
-async def declare_queues(call: Call) -> messages.SchedulesDeclared:
+async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
     """Any of these roles may confirm a declaration. Only `admin` may change a queue."""
     services = call.services
     body: messages.QueueDeclarations = call.body()
@@ -81,7 +81,7 @@ def _parse(limits: messages.QueueSettings) -> QueueSettings:
 
 
 async def _declare(
-    call: Call, body: messages.QueueDeclarations, queue: str, app: str, limits: QueueSettings
+    call: ApiCall, body: messages.QueueDeclarations, queue: str, app: str, limits: QueueSettings
 ) -> DeclarationResult:
     services = call.services
     state, holds, hold = services.state, services.declaration_holds, f"queue {queue}"
@@ -115,7 +115,7 @@ async def _declare(
     return DeclarationResult(queue, "changed" if known.has_limits else "created")
 
 
-def _obstacle(call: Call) -> str:
+def _obstacle(call: ApiCall) -> str:
     """Return why the caller cannot change a declaration now, or ""."""
     if call.services.state.level < feature_levels.DECLARED_QUEUES:
         return "its limits are not applied until all nodes run release 0.12 or later"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from timeball.client import messages, schedule_rules
 from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballError
 from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import change_error, no_capacity, no_room, too_many_requirements
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
@@ -54,7 +54,7 @@ class Put(NamedTuple):
 class Reconciler:
     """Serves one request. It predicts consecutive puts, and the limits that they reach together."""
 
-    def __init__(self, call: Call, reserved: int = 0) -> None:
+    def __init__(self, call: ApiCall, reserved: int = 0) -> None:
         """`reserved` is the number of other jobs that the caller is about to create."""
         self._call = call
         self._state = call.services.state

@@ -22,7 +22,7 @@ from timeball.client.errors import (
     TooLarge,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_at_level, pack_value
 from timeball.cluster.api.endpoints.reports import (
     MAX_OPERATION_BYTES,
@@ -93,7 +93,7 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
     replies={200: Reply(messages.CheckpointResults, "One result per item, in order.")},
     problems=(Conflict,),
 )
-async def write_checkpoints(call: Call) -> messages.CheckpointResults:
+async def write_checkpoints(call: ApiCall) -> messages.CheckpointResults:
     items: list[messages.CheckpointWrite] = call.body().items
     outcomes = await _propose(call, items, _parse_write, operations.WriteCheckpoints)
     count = count_fitting(map(_echoed_bytes, outcomes))
@@ -109,7 +109,7 @@ async def write_checkpoints(call: Call) -> messages.CheckpointResults:
     replies={200: Reply(messages.Reports, "One verdict per item, in order.")},
     problems=(Conflict,),
 )
-async def suspend_executions(call: Call) -> messages.Reports:
+async def suspend_executions(call: ApiCall) -> messages.Reports:
     items: list[messages.Suspension] = call.body().items
     annotate(call, [(item.execution_id, item) for item in items])
     outcomes = await _propose(call, items, _parse_suspension, operations.Suspend)
@@ -118,9 +118,9 @@ async def suspend_executions(call: Call) -> messages.Reports:
 
 
 async def _propose(
-    call: Call,
+    call: ApiCall,
     items: Sequence[Item],
-    parse: Callable[[Call, Item], tuple[Any, int]],
+    parse: Callable[[ApiCall, Item], tuple[Any, int]],
     operation: Callable[[list[Any]], operations.AnyOperation],
 ) -> list[Any]:
     """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
@@ -147,7 +147,7 @@ async def _propose(
     return [errors[place] if place in errors else next(results) for place in range(len(items))]
 
 
-def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[CheckpointWrite, int]:
+def _parse_write(call: ApiCall, item: messages.CheckpointWrite) -> tuple[CheckpointWrite, int]:
     for field in _OTHER_FIELDS[item.kind]:
         if getattr(item, field) is not None:
             raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
@@ -191,7 +191,7 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
 
 
 def _parse_append(
-    call: Call, item: messages.CheckpointWrite, given: messages.StreamAppend
+    call: ApiCall, item: messages.CheckpointWrite, given: messages.StreamAppend
 ) -> tuple[Append, int]:
     call.services.require_level(feature_levels.STREAMS, "a stream")
     head = item.execution_id, item.token, messages.STREAMS_CHECKPOINT
@@ -207,11 +207,11 @@ def _parse_append(
     return Append(given.sequence, tuple(items), tuple(given.discard)), size
 
 
-def _has_facts(call: Call) -> bool:
+def _has_facts(call: ApiCall) -> bool:
     return call.services.state.level >= feature_levels.REPLAY_FACTS
 
 
-def _parse_drop(call: Call, item: Item) -> tuple[str, ...]:
+def _parse_drop(call: ApiCall, item: Item) -> tuple[str, ...]:
     """Dropping a call cancels its child, so the caller must be allowed to make that call."""
     if not item.drop:
         return ()
@@ -232,7 +232,7 @@ def _names_bytes(field: str, names: Sequence[str]) -> int:
     return size
 
 
-def _parse_child(call: Call, job: messages.NewJob | None) -> operations.NewJob:
+def _parse_child(call: ApiCall, job: messages.NewJob | None) -> operations.NewJob:
     """Convert the job of a call, which the caller must be allowed to submit."""
     if job is None:
         raise InvalidRequest.at("job", "required for the kind 'call'")
@@ -251,7 +251,7 @@ def _inheriting(child: operations.NewJob, parent: Execution) -> operations.NewJo
     return child
 
 
-def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension, int]:
+def _parse_suspension(call: ApiCall, item: messages.Suspension) -> tuple[Suspension, int]:
     names = tuple(item.waiting_for or ())
     if bool(names) + (item.delay_ms is not None) + item.restart + item.cleaned_up != 1:
         raise InvalidRequest(
@@ -285,7 +285,7 @@ def _is_new_value(written: Written) -> bool:
 
 
 def _render_write(
-    call: Call, item: messages.CheckpointWrite, outcome: Written | TimeballError
+    call: ApiCall, item: messages.CheckpointWrite, outcome: Written | TimeballError
 ) -> messages.CheckpointResult:
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     execution = None
@@ -317,14 +317,14 @@ def _render_write(
     )
 
 
-def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:
+def _queue_of(call: ApiCall, item: messages.CheckpointWrite) -> str:
     """Return the queue that a write adds to."""
     job = item.job or call.job(call.identity(item.execution_id)[0])
     return "" if job is None else job.queue
 
 
 def _render_suspension(
-    call: Call, item: messages.Suspension, outcome: ItemResult | TimeballError
+    call: ApiCall, item: messages.Suspension, outcome: ItemResult | TimeballError
 ) -> messages.Report:
     if outcome is ItemResult.UNKNOWN_CHECKPOINT:
         outcome = conflict_at("waiting_for", "write each checkpoint before waiting for it")

@@ -20,7 +20,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.durable.checkpoints import write_error
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
@@ -32,7 +32,7 @@ from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.lookups import find_execution, not_found, required
-from timeball.cluster.state.model.durable import Table, checkpoint_bytes, message_bytes
+from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes, message_bytes
 from timeball.cluster.state.model.records import Execution, Origin, origin_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -63,7 +63,7 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
     problems=(NotFound, Conflict, LIMIT_REACHED),
 )
-async def send_message(call: Call) -> messages.MessageSent:
+async def send_message(call: ApiCall) -> messages.MessageSent:
     services = call.services
     body: messages.NewMessage = call.body()
     require_durable_tasks(services)
@@ -108,7 +108,7 @@ async def send_message(call: Call) -> messages.MessageSent:
 
 
 def _sent(
-    call: Call, execution_id: str, message_id: str, *, duplicate: bool
+    call: ApiCall, execution_id: str, message_id: str, *, duplicate: bool
 ) -> messages.MessageSent:
     return messages.MessageSent(
         execution_id=execution_id,
@@ -128,7 +128,7 @@ def _is_planned(execution: Execution, now_ms: int) -> bool:
     )
 
 
-def _receipt_id(call: Call, body: messages.NewMessage) -> str:
+def _receipt_id(call: ApiCall, body: messages.NewMessage) -> str:
     """Return the id of a send's receipt, or "". Only a key can name another job in a repeat."""
     if not (body.idempotency_key and body.message_id):
         return ""
@@ -136,7 +136,7 @@ def _receipt_id(call: Call, body: messages.NewMessage) -> str:
     return call.scoped(f"message\n{hashlib.blake2b(address, digest_size=16).hexdigest()}")
 
 
-def _first_recipient(call: Call, receipt_id: str) -> str | None:
+def _first_recipient(call: ApiCall, receipt_id: str) -> str | None:
     """Return the execution that a receipt names."""
     recorded = call.services.state.receipt(receipt_id) if receipt_id else None
     if recorded is None:
@@ -145,7 +145,7 @@ def _first_recipient(call: Call, receipt_id: str) -> str | None:
     return encode_execution_id(str(job_id), nominal_ms)
 
 
-async def _earlier_recipient(call: Call, body: messages.NewMessage) -> Execution | None:
+async def _earlier_recipient(call: ApiCall, body: messages.NewMessage) -> Execution | None:
     """Find an execution with the message's key that already has the message.
 
     An application may repeat a send after its receipt has expired. A client repeats a random id
@@ -162,7 +162,7 @@ async def _earlier_recipient(call: Call, body: messages.NewMessage) -> Execution
     return None
 
 
-async def _unfinished(call: Call, wanted: Filter) -> list[Execution]:
+async def _unfinished(call: ApiCall, wanted: Filter) -> list[Execution]:
     found, after = await memory.search_unfinished(call, wanted, "unfinished", None, 100)
     while after is not None:
         more, after = await memory.search_unfinished(call, wanted, "unfinished", after, 100)
@@ -170,7 +170,7 @@ async def _unfinished(call: Call, wanted: Filter) -> list[Execution]:
     return found
 
 
-async def _finished(call: Call, wanted: Filter) -> list[Execution]:
+async def _finished(call: ApiCall, wanted: Filter) -> list[Execution]:
     """Return the latest matches, from memory if the archive fails: it must not stop messages."""
     archive, after = call.services.archive, None
     found: list[Execution] = []
@@ -187,7 +187,7 @@ async def _finished(call: Call, wanted: Filter) -> list[Execution]:
     return found + (await memory.search_finished(call, wanted, None, MAX_EARLIER_JOBS))[0]
 
 
-async def _recipient(call: Call, body: messages.NewMessage) -> Execution:
+async def _recipient(call: ApiCall, body: messages.NewMessage) -> Execution:
     key = body.idempotency_key
     if (key is None) == (body.execution_id is None):
         raise InvalidRequest.at("execution_id", "give either `execution_id` or `idempotency_key`")
@@ -208,7 +208,7 @@ async def _recipient(call: Call, body: messages.NewMessage) -> Execution:
     return execution
 
 
-async def _holder_of(call: Call, key: str, queue: str | None) -> Execution | None:
+async def _holder_of(call: ApiCall, key: str, queue: str | None) -> Execution | None:
     """Return the execution of the job that holds a key now, in `queue` if that is given."""
     state = call.services.state
     for name in (key,) if queue is None else ((queue, key), key):
@@ -223,7 +223,7 @@ async def _holder_of(call: Call, key: str, queue: str | None) -> Execution | Non
     return None
 
 
-async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | None:
+async def _latest_with(call: ApiCall, key: str, queue: str | None) -> Execution | None:
     """Search for the newest job that was created with a key, preferring an unfinished one.
 
     A durable execution may run for much longer than its key is held.
@@ -251,7 +251,7 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
     replies={200: Reply(messages.SleepEnded, "The sleep has ended.")},
     problems=(Conflict,),
 )
-async def end_sleep(call: Call) -> messages.SleepEnded:
+async def end_sleep(call: ApiCall) -> messages.SleepEnded:
     services, text = call.services, call.request.parameters["execution_id"]
     name: str = call.body().name or ""
     require_durable_tasks(services)
@@ -289,7 +289,7 @@ def _ended(execution: Execution, consequence: str) -> Conflict:
     parameters=(_ORDER, _CONTAINS, LIMIT, CURSOR),
     replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
 )
-async def list_checkpoints(call: Call) -> messages.CheckpointList:
+async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
     form = call.request.response_format
     order = call.query.choice("order", ("oldest", "newest")) or "oldest"
     table = await _table(call)
@@ -315,7 +315,7 @@ async def list_checkpoints(call: Call) -> messages.CheckpointList:
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.MessageList, "One page of messages.")},
 )
-async def list_messages(call: Call) -> messages.MessageList:
+async def list_messages(call: ApiCall) -> messages.MessageList:
     # A message that a replay has returned has a later time than those behind it, so do not sort.
     by_name = groupby((await _table(call)).messages, attrgetter("name"))
     unread = list(merge(*(list(of_name) for _, of_name in by_name), key=attrgetter("sent_ms")))
@@ -328,14 +328,14 @@ async def list_messages(call: Call) -> messages.MessageList:
     )
 
 
-async def _table(call: Call) -> Table:
+async def _table(call: ApiCall) -> ExecutionTable:
     await call.wait_until_fresh()
     execution = await require_execution(call, call.request.parameters["execution_id"])
-    return execution.table or Table()
+    return execution.table or ExecutionTable()
 
 
 def _page(
-    call: Call,
+    call: ApiCall,
     kind: str,
     records: Sequence[T],
     size_of: Callable[[T], int],

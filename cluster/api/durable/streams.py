@@ -27,7 +27,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.consistency import CONSISTENCY
 from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.api.endpoints import events
@@ -96,11 +96,11 @@ class Position(NamedTuple):
     },
     problems=(NotFound, NotAcceptable, NotCaughtUp),
 )
-async def read_stream(call: Call) -> Response:
+async def read_stream(call: ApiCall) -> Response:
     return await events.open_stream(call, _open)
 
 
-async def _open(call: Call, follow: bool) -> Body | None:
+async def _open(call: ApiCall, follow: bool) -> Body | None:
     if not re.fullmatch(messages.STREAM_NAME, call.request.parameters["stream"]):
         raise NotFound.at("stream", "a name has 1 to 100 letters, digits and characters of `_.:-`")
     last = call.request.headers.get(events.LAST_EVENT_ID, "")
@@ -133,7 +133,7 @@ def _parse_position(field: str, text: str) -> Position:
 class _Reader:
     """One client's position in a stream."""
 
-    def __init__(self, call: Call, position: Position, encode: Callable[[Any], bytes]) -> None:
+    def __init__(self, call: ApiCall, position: Position, encode: Callable[[Any], bytes]) -> None:
         self._call = call
         self._position = position
         self._encode = encode

@@ -10,7 +10,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import cluster_full
@@ -36,7 +36,7 @@ endpoints = Endpoints("apikeys")
     replies={201: Reply(messages.ApiKeyCreated, "The key. Its secret is shown only this once.")},
     problems=(Conflict, LIMIT_REACHED),
 )
-async def create_api_key(call: Call) -> HandlerResult:
+async def create_api_key(call: ApiCall) -> HandlerResult:
     """A retry gets the first attempt's record without the secret, which no node has kept."""
     services = call.services
     body: messages.NewApiKey = call.body()
@@ -74,7 +74,7 @@ async def create_api_key(call: Call) -> HandlerResult:
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ApiKeyList, "One page of keys.")},
 )
-async def list_api_keys(call: Call) -> messages.ApiKeyList:
+async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
     services, limit = call.services, call.query.number(LIMIT)
     after = call.query.name_cursor()
     await call.wait_until_fresh()
@@ -95,7 +95,7 @@ async def list_api_keys(call: Call) -> messages.ApiKeyList:
     permission=permissions.ANY_KEY,
     replies={200: Reply(messages.Identity, "What the caller may do.")},
 )
-async def get_identity(call: Call) -> messages.Identity:
+async def get_identity(call: ApiCall) -> messages.Identity:
     principal = call.principal
     return messages.Identity(
         key_name=call.key_name or None,
@@ -112,7 +112,7 @@ async def get_identity(call: Call) -> messages.Identity:
     replies={200: Reply(messages.ApiKeyView, "The key is revoked.")},
     problems=(Conflict,),
 )
-async def revoke_api_key(call: Call) -> messages.ApiKeyView:
+async def revoke_api_key(call: ApiCall) -> messages.ApiKeyView:
     services, name = call.services, call.request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None or _looks_like_secret(name):
         raise InvalidRequest.at("name", "expected the key's name, as `timeball apikey list` shows")

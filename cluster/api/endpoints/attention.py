@@ -16,7 +16,7 @@ from timeball.client import messages
 from timeball.client.errors import Unavailable
 from timeball.client.messages import ClusterView, Finding, FindingList, Severity
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
@@ -62,7 +62,7 @@ _PROBLEM_TITLES = {
     parameters=(Parameter("subject", Literal["cluster"], "Check only the cluster and its nodes."),),
     replies={200: Reply(FindingList, "The findings, the most severe first.")},
 )
-async def list_findings(call: Call) -> FindingList:
+async def list_findings(call: ApiCall) -> FindingList:
     """Needs no leader: a node that has just started reports on the cluster alone."""
     only_cluster = call.query.choice("subject", ("cluster",)) is not None
     await wait_until_fresh(call.query, call.services.replica)
@@ -75,13 +75,13 @@ async def list_findings(call: Call) -> FindingList:
     return FindingList(found[:MAX_FINDINGS], len(found))
 
 
-async def _check_jobs(call: Call) -> list[Finding]:
+async def _check_jobs(call: ApiCall) -> list[Finding]:
     services = call.services
 
     async def read(handler: Any, **query: int | str) -> Any:
         await services.time_slice.wait_for_turn()
         as_text = QueryString({name: str(value) for name, value in query.items()})
-        return await handler(Call(services, call.request, as_text, None))
+        return await handler(ApiCall(services, call.request, as_text, None))
 
     queues = await read(list_queues, limit=CHECKED_QUEUES)
     now_ms = services.now_ms()
@@ -98,7 +98,7 @@ async def _check_jobs(call: Call) -> list[Finding]:
     ]
 
 
-async def _count_handled(call: Call, since_ms: int) -> Counter[tuple[str, str, str]]:
+async def _count_handled(call: ApiCall, since_ms: int) -> Counter[tuple[str, str, str]]:
     """Count the recent dead children in memory whose parents have handled their failure."""
     newest = islice(reversed(call.services.state.dead), _CHECKED_LETTERS)
     recent = takewhile(lambda one: one.finished_ms >= since_ms, newest)

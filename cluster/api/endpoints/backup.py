@@ -10,7 +10,7 @@ from contextlib import closing
 from timeball.client.errors import Conflict, NotCaughtUp, Overloaded, Unavailable
 from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
@@ -41,7 +41,7 @@ PAUSE_FACTOR = 3
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
     problems=(Conflict, NotCaughtUp, Unavailable),
 )
-async def take_backup(call: Call) -> Response:
+async def take_backup(call: ApiCall) -> Response:
     services = call.services
     choice = call.query.choice("archive", ("true", "false"))
     with_archive = choice == "true" if choice else services.archive.status().state != "off"

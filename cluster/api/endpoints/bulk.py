@@ -14,7 +14,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
 from timeball.client.messages.warnings import epoch_seconds_hint
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
@@ -80,7 +80,7 @@ _WAIT = number_parameter("wait_ms", range(5_001), "Wait up to this long for the 
     replies={200: Reply(messages.BulkPreview, "The counts of this part.")},
     problems=(NotFound, QueueDraining),
 )
-async def preview_bulk(call: Call) -> messages.BulkPreview:
+async def preview_bulk(call: ApiCall) -> messages.BulkPreview:
     services = call.services
     body: messages.PreviewBulk = call.body()
     request = _parse_request(call, body)
@@ -108,7 +108,7 @@ async def preview_bulk(call: Call) -> messages.BulkPreview:
     )
 
 
-def _parse_cursor(call: Call, text: str | None, kind: str) -> PagePosition:
+def _parse_cursor(call: ApiCall, text: str | None, kind: str) -> PagePosition:
     """Return the number of the first job that is too new, and the position of the scan."""
     if text is not None and kind == bulk.RETRY:
         with suppress(InvalidRequest):
@@ -117,7 +117,7 @@ def _parse_cursor(call: Call, text: str | None, kind: str) -> PagePosition:
     return decode_cursor(text, _CURSOR, 3) or (next_job,)
 
 
-def _require_open(call: Call, queue: str) -> None:
+def _require_open(call: ApiCall, queue: str) -> None:
     configured = call.services.state.configured.get(queue)
     if configured is not None and configured.settings.state == DRAINING:
         raise QueueDraining.at("to_queue", f"queue {queue!r} is draining: resume it first")
@@ -132,7 +132,7 @@ def _require_open(call: Call, queue: str) -> None:
     replies={202: _ACTION},
     problems=(LIMIT_REACHED, NotFound, QueueDraining),
 )
-async def start_bulk(call: Call) -> HandlerResult:
+async def start_bulk(call: ApiCall) -> HandlerResult:
     body: messages.StartBulk = call.body()
     request = _parse_request(call, body, body.expected)
     write = Write(call, int)
@@ -155,7 +155,7 @@ async def start_bulk(call: Call) -> HandlerResult:
     permission=permissions.READ,
     replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
 )
-async def list_bulk(call: Call) -> messages.BulkActionList:
+async def list_bulk(call: ApiCall) -> messages.BulkActionList:
     await call.wait_until_fresh()
     actions = [_view(one) for one in call.services.state.bulk_actions if _may_see(call, one)]
     return messages.BulkActionList(actions=actions[::-1], applied_index=call.services.applied_index)
@@ -168,7 +168,7 @@ async def list_bulk(call: Call) -> messages.BulkActionList:
     parameters=(_WAIT,),
     replies={200: _ACTION},
 )
-async def get_bulk(call: Call) -> messages.BulkAction:
+async def get_bulk(call: ApiCall) -> messages.BulkAction:
     wait_ms = call.query.number(_WAIT)
     await call.wait_until_fresh()
     action_id, clock = _parse_id(call), asyncio.get_running_loop().time
@@ -185,7 +185,7 @@ async def get_bulk(call: Call) -> messages.BulkAction:
     idempotent=True,
     replies={200: _ACTION},
 )
-async def stop_bulk(call: Call) -> messages.BulkAction:
+async def stop_bulk(call: ApiCall) -> messages.BulkAction:
     await call.services.confirm_current()
     action = _find(call, _parse_id(call))
     detail = f"stopped by {call.key_name}" if call.key_name else ""
@@ -193,21 +193,21 @@ async def stop_bulk(call: Call) -> messages.BulkAction:
     return _view(call.services.state.bulk_actions.get(action.id) or action)
 
 
-def _parse_id(call: Call) -> int:
+def _parse_id(call: ApiCall) -> int:
     try:
         return decode_job_id(call.request.parameters["bulk_id"])
     except ValueError:
         return NO_JOB
 
 
-def _find(call: Call, action_id: int) -> bulk.BulkAction:
+def _find(call: ApiCall, action_id: int) -> bulk.BulkAction:
     action = call.services.state.bulk_actions.get(action_id)
     if action is None or not _may_see(call, action):
         raise NotFound(f"no such bulk action: the cluster remembers the latest {bulk.MAX_KEPT}")
     return action
 
 
-def _may_see(call: Call, action: bulk.BulkAction) -> bool:
+def _may_see(call: ApiCall, action: bulk.BulkAction) -> bool:
     """A key that is limited to queues sees the actions that cannot reach beyond them."""
     scope, request = call.scope, action.request
     if scope is None or tuple(scope.patterns) == request.scope:
@@ -248,7 +248,7 @@ def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
 
 
 def _parse_request(
-    call: Call, body: messages.BulkSelection, expected: int | None = None
+    call: ApiCall, body: messages.BulkSelection, expected: int | None = None
 ) -> bulk.BulkRequest:
     """Raises InvalidRequest, and PermissionDenied or NotFound for a queue that it may not use."""
     kind, conditions = body.action, _conditions(body.filter)

@@ -11,7 +11,7 @@ from typing import Final
 from timeball.client import messages
 from timeball.client.errors import KeyReused, NotFound, OutcomeUnknown
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.reports import render_report, report_all
 from timeball.cluster.api.endpoints.workers import instruction_of
 from timeball.cluster.api.errors import request_id_reused
@@ -53,7 +53,7 @@ Hold = tuple[int, int, int]
 class _PendingClaim(Deferred):
     """A claim that is waiting for its leases."""
 
-    def __init__(self, call: Call, claim: ClaimRequest, request_id: str, loads: bool) -> None:
+    def __init__(self, call: ApiCall, claim: ClaimRequest, request_id: str, loads: bool) -> None:
         """`request_id` is the claim's as the client knows it. `loads` allows references."""
         super().__init__(call.services.dispatcher.claim(claim))
         self._call = call
@@ -136,7 +136,7 @@ class _PendingClaim(Deferred):
     },
     problems=(NotFound, KeyReused, LIMIT_REACHED),
 )
-def claim_executions(call: Call) -> Deferred:
+def claim_executions(call: ApiCall) -> Deferred:
     """Leases whose response cannot be delivered are released immediately."""
     request = call.request
     request.long_poll = True
@@ -171,7 +171,7 @@ def claim_executions(call: Call) -> Deferred:
     permission=permissions.WORK,
     replies={200: _WITHDRAWN},
 )
-async def withdraw_claim(call: Call) -> HandlerResult:
+async def withdraw_claim(call: ApiCall) -> HandlerResult:
     return await _withdraw(call, [call.request.parameters["request_id"]])
 
 
@@ -182,13 +182,13 @@ async def withdraw_claim(call: Call) -> HandlerResult:
     body=messages.Withdrawals,
     replies={200: _WITHDRAWN},
 )
-async def withdraw_claims(call: Call) -> HandlerResult:
+async def withdraw_claims(call: ApiCall) -> HandlerResult:
     """Followers call this for forwarded claims whose clients have disconnected."""
     body: messages.Withdrawals = call.body()
     return await _withdraw(call, body.request_ids)
 
 
-async def _withdraw(call: Call, request_ids: Iterable[str]) -> HandlerResult:
+async def _withdraw(call: ApiCall, request_ids: Iterable[str]) -> HandlerResult:
     """Release the leases of these claims, one batch at a time, so that other work can interleave.
 
     A grant that is not committed yet is not released here. Its response finds the connection

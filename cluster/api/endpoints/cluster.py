@@ -13,7 +13,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
@@ -49,7 +49,7 @@ MAX_QUEUES_SHOWN = 1_000
     ),
     replies={200: Reply(messages.ClusterView, "Members, roles, log indexes, queues and totals.")},
 )
-async def get_cluster(call: Call) -> messages.ClusterView:
+async def get_cluster(call: ApiCall) -> messages.ClusterView:
     services = call.services
     with_digest = call.query.choice("digest", ("true", "false")) == "true"
     if with_digest:
@@ -78,7 +78,7 @@ async def _state_digest(state: StateMachine) -> str:
     return digest.hexdigest()
 
 
-def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterView:
+def _cluster_view(call: ApiCall, *, with_queues: bool = True) -> messages.ClusterView:
     services = call.services
     replica, state = services.replica, services.state
     whole = call.may(permissions.READ_CLUSTER)
@@ -128,7 +128,7 @@ def _memory_problem(services: Services) -> str | None:
     return "the memory budget is full, so new work gets 429: cancel jobs, or add memory"
 
 
-def _archive_view(call: Call) -> messages.ArchiveView:
+def _archive_view(call: ApiCall) -> messages.ArchiveView:
     status = call.services.archive.status()
     if not call.may(permissions.READ_CLUSTER):  # the figures cover all queues
         return messages.ArchiveView(state=status.state, detail=status.detail)
@@ -181,7 +181,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
     return views
 
 
-def _queue_views(call: Call) -> list[messages.QueueView]:
+def _queue_views(call: ApiCall) -> list[messages.QueueView]:
     services = call.services
     dispatcher = services.dispatcher
     serving = services.serving()
@@ -210,11 +210,11 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     kind="local",
     replies={200: Reply(messages.NodeStatusList, "Every node, whether it responded or not.")},
 )
-async def list_nodes(call: Call) -> messages.NodeStatusList:
+async def list_nodes(call: ApiCall) -> messages.NodeStatusList:
     return await node_statuses(call)
 
 
-async def node_statuses(call: Call) -> messages.NodeStatusList:
+async def node_statuses(call: ApiCall) -> messages.NodeStatusList:
     """Return every node's status, or only this node's if the key is limited to some queues."""
     services = call.services
     nodes = services.roster.nodes if call.may(permissions.READ_CLUSTER) else [services.me]
@@ -222,7 +222,7 @@ async def node_statuses(call: Call) -> messages.NodeStatusList:
     return messages.NodeStatusList(services.me.name, statuses)
 
 
-async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
+async def _status_of(node: NodeSettings, call: ApiCall) -> messages.NodeStatus:
     """Ask a node for its view with the caller's key. Nodes of every release can respond."""
     status = partial(messages.NodeStatus, name=node.name, http_url=node.http_url)
     services, ask_node = call.services, call.services.ask_node
@@ -258,7 +258,7 @@ async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
     kind="leader",
     replies={200: Reply(messages.Replacement, "The leader's view of the node.")},
 )
-async def get_node(call: Call) -> messages.Replacement:
+async def get_node(call: ApiCall) -> messages.Replacement:
     services, name = call.services, call.request.parameters["name"]
     replica, me = services.replica, services.me.name
     nodes = services.roster.nodes
@@ -298,7 +298,7 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     replies={202: Reply(messages.SnapshotBegun, "The snapshot has started.")},
     problems=(Conflict, Unavailable),
 )
-async def take_snapshot(call: Call) -> HandlerResult:
+async def take_snapshot(call: ApiCall) -> HandlerResult:
     index = call.services.take_snapshot()
     await record_action(call, call.services.me.name)
     return HandlerResult(messages.SnapshotBegun(node=call.services.me.name, index=index), 202)
@@ -311,7 +311,7 @@ async def take_snapshot(call: Call) -> HandlerResult:
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},
     problems=(Conflict,),
 )
-async def repair_time(call: Call) -> messages.TimeRepaired:
+async def repair_time(call: ApiCall) -> messages.TimeRepaired:
     services = call.services
     try:
         rewound_ms = await services.log_time.repair()

@@ -12,7 +12,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.dead_moves import move_by_id, move_matching
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.errors import MAX_ID_SHOWN, require_durable_tasks
@@ -86,7 +86,7 @@ def _death_range(after: str | int | None, before: str | int | None) -> dict[str,
     return {f"{name}_ms": parse_timestamp(at, name) for name, at in given.items() if at is not None}
 
 
-def parse_dead_filter(call: Call) -> DeadFilter:
+def parse_dead_filter(call: ApiCall) -> DeadFilter:
     """Parse `DEAD_FILTERS`."""
     query = call.query
     return DeadFilter(
@@ -108,7 +108,7 @@ def parse_dead_filter(call: Call) -> DeadFilter:
     replies={200: Reply(messages.ExecutionList, "One page of dead executions.")},
     problems=(NotFound,),
 )
-async def list_dead(call: Call) -> messages.ExecutionList:
+async def list_dead(call: ApiCall) -> messages.ExecutionList:
     limit = call.query.number(LIMIT)
     wanted = parse_dead_filter(call)
     after = parse_dead_cursor(call.query.get("cursor"))
@@ -132,7 +132,7 @@ async def list_dead(call: Call) -> messages.ExecutionList:
     replies={200: Reply(messages.ReplayAnswers, "One result per execution, in order.")},
     problems=(Conflict, LIMIT_REACHED),
 )
-async def replay_dead(call: Call) -> messages.ReplayAnswers:
+async def replay_dead(call: ApiCall) -> messages.ReplayAnswers:
     body: messages.Replay = call.body()
     if checkpoint := body.from_checkpoint or "":
         require_durable_tasks(call.services)
@@ -149,7 +149,7 @@ async def replay_dead(call: Call) -> messages.ReplayAnswers:
     body=messages.Purge,
     replies={200: Reply(messages.PurgeAnswers, "One result per execution, in order.")},
 )
-async def purge_dead(call: Call) -> messages.PurgeAnswers:
+async def purge_dead(call: ApiCall) -> messages.PurgeAnswers:
     body: messages.Purge = call.body()
     verdicts = await _act_on_ids(call, PurgeDead, body.execution_ids)
     results = [messages.Purged(one, _PURGED.get(why, "not_dead")) for one, why in verdicts]
@@ -166,7 +166,7 @@ async def purge_dead(call: Call) -> messages.PurgeAnswers:
     replies={200: _MOVED},
     problems=(LIMIT_REACHED, NotFound),
 )
-async def replay_matching_dead(call: Call) -> messages.DeadMoved:
+async def replay_matching_dead(call: ApiCall) -> messages.DeadMoved:
     return await _act_on_matching(call, Replay)
 
 
@@ -179,12 +179,12 @@ async def replay_matching_dead(call: Call) -> messages.DeadMoved:
     replies={200: _MOVED},
     problems=(NotFound,),
 )
-async def purge_matching_dead(call: Call) -> messages.DeadMoved:
+async def purge_matching_dead(call: ApiCall) -> messages.DeadMoved:
     return await _act_on_matching(call, PurgeDead)
 
 
 async def _act_on_ids(
-    call: Call, action: Action, ids: Sequence[str], from_checkpoint: str = ""
+    call: ApiCall, action: Action, ids: Sequence[str], from_checkpoint: str = ""
 ) -> list[tuple[str, ItemResult]]:
     named: dict[int, tuple[int, int]] = {}
     for place, text in enumerate(ids):
@@ -195,7 +195,7 @@ async def _act_on_ids(
     return [(text[:MAX_ID_SHOWN], found.get(at, ItemResult.UNKNOWN)) for at, text in enumerate(ids)]
 
 
-async def _act_on_matching(call: Call, action: Action) -> messages.DeadMoved:
+async def _act_on_matching(call: ApiCall, action: Action) -> messages.DeadMoved:
     """Select a page from the leader's state, and propose the action for each execution in it."""
     services = call.services
     body: messages.DeadSelection = call.body()
@@ -214,7 +214,7 @@ async def _act_on_matching(call: Call, action: Action) -> messages.DeadMoved:
 
 
 def _parse_selection(
-    call: Call, body: messages.DeadSelection
+    call: ApiCall, body: messages.DeadSelection
 ) -> tuple[DeadFilter, PagePosition | None]:
     if body.queue is not None:
         check_queue_name(body.queue)
@@ -237,7 +237,7 @@ def _parse_selection(
     parameters=(*DEAD_FILTERS, LIMIT),
     replies={200: Reply(messages.DeadGroups, "The largest groups, and the total count.")},
 )
-async def group_dead(call: Call) -> messages.DeadGroups:
+async def group_dead(call: ApiCall) -> messages.DeadGroups:
     limit = call.query.number(LIMIT)
     wanted = parse_dead_filter(call)
     call.require_access(wanted.queue)
@@ -255,7 +255,7 @@ async def group_dead(call: Call) -> messages.DeadGroups:
 
 
 async def _count(
-    call: Call, wanted: DeadFilter, limit: int
+    call: ApiCall, wanted: DeadFilter, limit: int
 ) -> tuple[DeadGroups, messages.HistoryStatus]:
     """Count in the archive, and also in memory if the archive may lack some of its letters."""
     state, archive = call.services.state, call.services.archive
@@ -288,7 +288,7 @@ def _sorted(groups: dict[_Key, DeadGroup], at_least: int, *, truncated: bool) ->
     return DeadGroups(largest_first, max(total, at_least), truncated)
 
 
-async def _count_in_memory(call: Call, wanted: DeadFilter) -> dict[_Key, DeadGroup]:
+async def _count_in_memory(call: ApiCall, wanted: DeadFilter) -> dict[_Key, DeadGroup]:
     groups: dict[_Key, DeadGroup] = {}
     async for chunk in in_chunks(call, list(call.services.state.dead)):
         for execution in chunk:

@@ -29,7 +29,7 @@ from timeball.client.errors import (
 from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
@@ -199,12 +199,12 @@ def _is_number(text: str, digits: int) -> bool:
     replies={200: Reply(messages.Event, "One event per frame.", media_type=EVENT_STREAM)},
     problems=(NotAcceptable, EventsGone, NotCaughtUp),
 )
-async def follow_events(call: Call) -> Response:
+async def follow_events(call: ApiCall) -> Response:
     return await open_stream(call, _open)
 
 
 async def open_stream(
-    call: Call, start: Callable[[Call, bool], Awaitable[Stream | None]]
+    call: ApiCall, start: Callable[[ApiCall, bool], Awaitable[Stream | None]]
 ) -> Response:
     """Respond with Server-Sent Events. `start` gets `follow`, and returns None after the end."""
     request = call.request
@@ -228,7 +228,7 @@ def _accepted_ranges(request: Request) -> set[str]:
     return {part.partition(";")[0].strip().lower() for part in accept.split(",")}
 
 
-def _reconnect_later(call: Call, error: TimeballError) -> Response:
+def _reconnect_later(call: ApiCall, error: TimeballError) -> Response:
     """Return a stream that ends at once, in place of a 503.
 
     An EventSource gives up for good at any status but 200, and reconnects when a stream ends.
@@ -243,7 +243,7 @@ def _headers(services: Services) -> dict[str, str]:
     return {**_HEADERS, APPLIED_INDEX: str(services.applied_index)}
 
 
-async def _start_position(call: Call) -> Position:
+async def _start_position(call: ApiCall) -> Position:
     """Return where the stream starts. Like a read, wait until the node has applied that far."""
     event_log, replica = call.services.event_log, call.services.replica
     # A browser repeats its first URL when it reconnects, and sends its position in the header.
@@ -263,7 +263,7 @@ async def _start_position(call: Call) -> Position:
     return position
 
 
-async def _open(call: Call, follow: bool) -> Stream:
+async def _open(call: ApiCall, follow: bool) -> Stream:
     wanted = parse_event_filter(call.query)
     call.require_access(wanted.queue)
     services, position = call.services, await _start_position(call)
@@ -281,7 +281,7 @@ async def _open(call: Call, follow: bool) -> Stream:
 class _Subscription:
     """One client's position in the event log, and its filter."""
 
-    def __init__(self, call: Call, position: Position, wanted: EventFilter) -> None:
+    def __init__(self, call: ApiCall, position: Position, wanted: EventFilter) -> None:
         self._event_log = call.services.event_log
         self._reader = Reader(self._event_log, position)
         self._wanted = wanted

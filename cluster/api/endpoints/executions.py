@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import NotFound
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.handler import APPLIED, HandlerResult, preferred_wait_s
 from timeball.cluster.api.spec import Endpoints, Reply, prefer
@@ -71,7 +71,7 @@ endpoints: Final = Endpoints("executions")
     replies={200: Reply(messages.ExecutionList, "One page of executions.")},
     problems=(NotFound,),
 )
-async def list_executions(call: Call) -> messages.ExecutionList:
+async def list_executions(call: ApiCall) -> messages.ExecutionList:
     services, query = call.services, call.query
     limit = query.number(LIMIT)
     queue = query.queue()
@@ -128,7 +128,7 @@ async def list_executions(call: Call) -> messages.ExecutionList:
 
 
 async def _executions_of(
-    call: Call, job: Job, state: str | None, after: tuple[int, int] | None, limit: int
+    call: ApiCall, job: Job, state: str | None, after: tuple[int, int] | None, limit: int
 ) -> tuple[list[Execution], int | None, messages.HistoryStatus | None]:
     """Return a job's executions from memory and the archive, as `with_archived` does."""
     status = None
@@ -151,7 +151,7 @@ def limit_page_by_size(found: list[Execution]) -> list[Execution]:
 
 
 def render_page(
-    call: Call,
+    call: ApiCall,
     found: Sequence[Execution],
     cursor: str | None,
     history: messages.HistoryStatus | None,
@@ -181,7 +181,7 @@ def render_page(
     ),
     replies={200: Reply(messages.ExecutionView, "The execution.")},
 )
-async def get_execution(call: Call) -> HandlerResult:
+async def get_execution(call: ApiCall) -> HandlerResult:
     services, request = call.services, call.request
     await call.wait_until_fresh()
     execution_id = request.parameters["execution_id"]
@@ -197,7 +197,7 @@ async def get_execution(call: Call) -> HandlerResult:
     return HandlerResult(view, headers=headers)
 
 
-async def require_execution(call: Call, text: str) -> Execution:
+async def require_execution(call: ApiCall, text: str) -> Execution:
     """Return the execution with this id, from memory or the archive. Raises NotFound."""
     if len(text) <= MAX_DIGITS and text.isascii() and text.isdigit():
         raise await _point_to_execution(call, text)
@@ -218,7 +218,7 @@ async def require_execution(call: Call, text: str) -> Execution:
     raise error
 
 
-async def _point_to_execution(call: Call, text: str) -> NotFound:
+async def _point_to_execution(call: ApiCall, text: str) -> NotFound:
     """Return the error for a job's id. It names a one-time job's execution, for clients to read."""
     job = await find_job(call, decode_job_id(text))
     if job is not None and job.recurrence is None:
@@ -231,7 +231,7 @@ async def _point_to_execution(call: Call, text: str) -> NotFound:
     return no_such_execution(text)
 
 
-async def _find_successor(call: Call, job_id: int, nominal_ms: int) -> Execution | None:
+async def _find_successor(call: ApiCall, job_id: int, nominal_ms: int) -> Execution | None:
     """Return what runs in place of a missing execution, if an edit of its job has withdrawn it."""
     job = await find_job(call, job_id)
     if job is None or job.version == 1 or _may_have_run(job, nominal_ms):
@@ -252,7 +252,7 @@ def _may_have_run(job: Job, nominal_ms: int) -> bool:
     return bool([one for one in history if one.first_ms <= nominal_ms <= one.last_ms])
 
 
-def render_execution(call: Call, execution: Execution, now_ms: int) -> messages.ExecutionView:
+def render_execution(call: ApiCall, execution: Execution, now_ms: int) -> messages.ExecutionView:
     """Render an execution from memory or from the archive, with its workflow step."""
     job_id = execution.job.id
     step = call.services.state.workflows.steps_by_job.get(job_id)

@@ -6,7 +6,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.http.messages import Response
@@ -26,7 +26,7 @@ _UTF8_TEXT = "text/plain; charset=utf-8"
     ignores_query=True,
     replies={200: Reply(None, "The process is running.", media_type=_TEXT)},
 )
-async def get_health(_call: Call) -> Response:
+async def get_health(_call: ApiCall) -> Response:
     return Response(200, b"ok\n", _UTF8_TEXT)
 
 
@@ -38,7 +38,7 @@ async def get_health(_call: Call) -> Response:
     replies={200: Reply(None, "The node has caught up and reaches the leader.", media_type=_TEXT)},
     problems=(Unavailable,),
 )
-async def get_readiness(call: Call) -> Response:
+async def get_readiness(call: ApiCall) -> Response:
     services = call.services
     cannot_forward = services.roster.health.forwarding_obstacle()
     if cannot_forward or not services.ready():
@@ -59,7 +59,7 @@ async def get_readiness(call: Call) -> Response:
     kind="plain",
     replies={200: Reply(None, "The id of the node's data directory.", media_type=_TEXT)},
 )
-async def get_instance(call: Call) -> Response:
+async def get_instance(call: ApiCall) -> Response:
     return Response(200, instance_text(call.services.replica.incarnation), _UTF8_TEXT)
 
 
@@ -71,7 +71,7 @@ async def get_instance(call: Call) -> Response:
     ignores_query=True,
     replies={200: Reply(None, "Metrics in the Prometheus text format.", media_type=_TEXT)},
 )
-async def get_metrics(call: Call) -> Response:
+async def get_metrics(call: ApiCall) -> Response:
     return Response(200, await call.services.scrape_metrics(), CONTENT_TYPE_LATEST)
 
 
@@ -82,5 +82,5 @@ async def get_metrics(call: Call) -> Response:
     kind="plain",
     replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
 )
-async def get_description(call: Call) -> Response:
+async def get_description(call: ApiCall) -> Response:
     return Response(200, call.services.openapi_document, "application/json")

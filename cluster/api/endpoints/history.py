@@ -13,7 +13,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
 from timeball.cluster.api.spec import Endpoints, Reply
@@ -99,7 +99,7 @@ class _Part(NamedTuple):
     ),
     replies={200: Reply(messages.SearchPage, "One page of executions.")},
 )
-async def search_executions(call: Call) -> messages.SearchPage:
+async def search_executions(call: ApiCall) -> messages.SearchPage:
     query, content = search_text.parse_search(call.query)
     limit = query.number(LIMIT)
     state = query.choice("state", get_args(messages.SearchState)) or "finished"
@@ -134,7 +134,7 @@ def _is_past_unfinished(query: QueryString) -> bool:
     return False
 
 
-async def _search_finished(call: Call, wanted: Filter, limit: int, query: QueryString) -> _Part:
+async def _search_finished(call: ApiCall, wanted: Filter, limit: int, query: QueryString) -> _Part:
     """Search the archive, or memory if that fails. A list continues where it has begun."""
     archive, after, problem = call.services.archive, None, ""
     with suppress(InvalidRequest):
@@ -154,7 +154,7 @@ async def _search_finished(call: Call, wanted: Filter, limit: int, query: QueryS
     return _Part(_RECENT, found, positions, next_after, status, next_after[0] if next_after else 0)
 
 
-def _archived_part(call: Call, wanted: Filter, page: Page) -> _Part:
+def _archived_part(call: ApiCall, wanted: Filter, page: Page) -> _Part:
     items = [one for one in page.items if call.may_see(one.execution.job)]
     found, positions = executions_in(call, items), [(one.position,) for one in items]
     next_after = None if page.next_after is None else (page.next_after,)
@@ -162,7 +162,7 @@ def _archived_part(call: Call, wanted: Filter, page: Page) -> _Part:
     return _Part(_ARCHIVED, found, positions, next_after, status, page.reached_ms, page.indexing)
 
 
-async def _respond(call: Call, parts: list[_Part]) -> messages.SearchPage:
+async def _respond(call: ApiCall, parts: list[_Part]) -> messages.SearchPage:
     services, end = call.services, parts[-1]
     rows = [(part, *one) for part in parts for one in zip(part.found, part.positions, strict=True)]
     count = count_fitting(rendered_size(one) + len(payload_of(one)) for _, one, _ in rows)
@@ -186,7 +186,7 @@ async def _respond(call: Call, parts: list[_Part]) -> messages.SearchPage:
     )
 
 
-def _progress(call: Call, end: _Part) -> messages.SearchProgress | None:
+def _progress(call: ApiCall, end: _Part) -> messages.SearchProgress | None:
     if end.next_after is None:
         return None
     if end.kind == _UNFINISHED:
@@ -203,7 +203,7 @@ def _progress(call: Call, end: _Part) -> messages.SearchProgress | None:
     return messages.SearchProgress(among="finished", reached_at=reached, detail=detail)
 
 
-def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.FoundExecution:
+def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.FoundExecution:
     job, payload = execution.job, payload_of(execution)
     fields = msgspec.structs.asdict(render_execution(call, execution, now_ms))
     fields["summary"] = summarize(payload)
@@ -227,7 +227,7 @@ def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.Found
     ),
     replies={200: Reply(messages.Names, "The names that contain the text.")},
 )
-async def complete_names(call: Call) -> messages.Names:
+async def complete_names(call: ApiCall) -> messages.Names:
     """Merge the names in memory with those in the statistics of the latest days."""
     text = (call.query.text(_TEXT) or "").lower()
     queue = call.query.queue()
@@ -252,7 +252,9 @@ async def complete_names(call: Call) -> messages.Names:
     )
 
 
-async def _in_memory(call: Call, text: str, queue: str | None) -> tuple[set[str], set[str], bool]:
+async def _in_memory(
+    call: ApiCall, text: str, queue: str | None
+) -> tuple[set[str], set[str], bool]:
     """Return the matching tasks and queues, and whether all were examined."""
     state, time_slice = call.services.state, call.services.time_slice
     names = [queue] if queue else call.queue_names("", _MAX_SCANNED, state.queue_names)

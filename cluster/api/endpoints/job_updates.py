@@ -17,7 +17,7 @@ from timeball.client.errors import (
 )
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call, parse_job_id
+from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
@@ -88,7 +88,7 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
     },
     problems=(Conflict, QueueDraining, PreconditionFailed, LIMIT_REACHED),
 )
-async def put_job(call: Call) -> HandlerResult:
+async def put_job(call: ApiCall) -> HandlerResult:
     call.services.require_capacity()
     name = _parse_name(call.request)
     body: messages.JobPut = call.body()
@@ -109,7 +109,9 @@ async def put_job(call: Call) -> HandlerResult:
     return _render_change(call, changed, body, named=True)
 
 
-async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_new: bool) -> Changed:
+async def _put(
+    call: ApiCall, write: Write[Changed], body: messages.JobPut, only_new: bool
+) -> Changed:
     name, workflow = call.request.parameters["name"], await parse_steps(call, body)
     job = call.named_job(name)
     if job is None:
@@ -119,7 +121,7 @@ async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_ne
 
 
 async def _replace(
-    call: Call, write: Write[Changed], body: messages.JobPut, condition: Condition
+    call: ApiCall, write: Write[Changed], body: messages.JobPut, condition: Condition
 ) -> Changed:
     """Replace the definition of an existing job, if its version meets the condition."""
     services, request = call.services, call.request
@@ -156,7 +158,7 @@ def _parse_name(request: Request) -> str:
     replies={200: _CHANGED},
     problems=(Conflict, PreconditionFailed),
 )
-async def update_job(call: Call) -> HandlerResult:
+async def update_job(call: ApiCall) -> HandlerResult:
     services, request = call.services, call.request
     body: messages.JobUpdate = call.body()
     reject_conditions(request, IF_NONE_MATCH)
@@ -217,7 +219,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     body_required=False,
     replies={200: _CANCELLED},
 )
-async def cancel_job(call: Call) -> messages.JobCancelled:
+async def cancel_job(call: ApiCall) -> messages.JobCancelled:
     reject_conditions(call.request)
     job_id = parse_job_id(call.request)
     body: messages.JobCancel = (
@@ -241,7 +243,7 @@ async def cancel_job(call: Call) -> messages.JobCancelled:
     return messages.JobCancelled(str(job_id), name, len(children), cleans_up)
 
 
-async def _executions_of(call: Call, job_id: int, *, archived: bool) -> list[Execution]:
+async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[Execution]:
     """A dead parent may have left memory while its children go on. The archive may be slow."""
     if (job := call.job(job_id)) is not None:
         return list(call.services.state.executions_of(job))
@@ -263,7 +265,7 @@ async def _executions_of(call: Call, job_id: int, *, archived: bool) -> list[Exe
     replies={200: _CHANGED},
     problems=(Conflict,),
 )
-async def pause_job(call: Call) -> HandlerResult:
+async def pause_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
     operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
@@ -281,7 +283,7 @@ async def pause_job(call: Call) -> HandlerResult:
     replies={200: _CHANGED},
     problems=(Conflict,),
 )
-async def resume_job(call: Call) -> HandlerResult:
+async def resume_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.ResumeRequest = call.body()
     operation = operations.ResumeJob(
@@ -291,7 +293,7 @@ async def resume_job(call: Call) -> HandlerResult:
 
 
 def _render_change(
-    call: Call, changed: Changed, body: messages.Request, *, named: bool = False
+    call: ApiCall, changed: Changed, body: messages.Request, *, named: bool = False
 ) -> HandlerResult:
     """Render the result of a change, or raise the error that it stands for."""
     status = CHANGE_STATUSES.get(changed.status)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import DuplicateJob, InvalidRequest, KeyReused, NotFound, QueueDraining
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call, parse_job_id
+from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.handler import (
     APPLIED,
@@ -127,19 +127,19 @@ class PendingCreate(Deferred):
     },
     problems=(NotFound, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
 )
-def create_job(call: Call) -> Deferred | Awaitable[HandlerResult]:
+def create_job(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
     is_small = len(call.request.body) <= _SMALL_VALUE_BYTES
     return _propose_job(call) if is_small else _create_large_job(call)
 
 
-async def _create_large_job(call: Call) -> HandlerResult:
+async def _create_large_job(call: ApiCall) -> HandlerResult:
     """A coroutine waits for its turn. Many connections may deliver a job in one loop iteration."""
     pending = _propose_job(call)
     await all_results([pending.promise])
     return pending.finish()
 
 
-def _propose_job(call: Call) -> PendingCreate:
+def _propose_job(call: ApiCall) -> PendingCreate:
     services, request = call.services, call.request
     services.require_capacity()
     body: messages.NewJob = call.body()
@@ -161,7 +161,7 @@ def _propose_job(call: Call) -> PendingCreate:
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},
     problems=(NotFound, KeyReused),
 )
-async def create_jobs(call: Call) -> HandlerResult:
+async def create_jobs(call: ApiCall) -> HandlerResult:
     services = call.services
     await services.admit_batch()
     try:
@@ -178,7 +178,7 @@ async def create_jobs(call: Call) -> HandlerResult:
     return HandlerResult(message, headers={APPLIED: MINIMAL} if minimal else {})
 
 
-async def _propose_batch(call: Call) -> _PendingBatch:
+async def _propose_batch(call: ApiCall) -> _PendingBatch:
     """Parse and propose a batch. The decoded body is freed here, while it is in the CPU cache."""
     services = call.services
     body: messages.NewJobs = call.body()
@@ -346,7 +346,7 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     replies={200: Reply(messages.JobList, "One page of jobs.")},
     problems=(NotFound,),
 )
-async def list_jobs(call: Call) -> messages.JobList:
+async def list_jobs(call: ApiCall) -> messages.JobList:
     services, query = call.services, call.query
     limit = query.number(LIMIT)
     queue = query.queue()
@@ -397,7 +397,7 @@ async def list_jobs(call: Call) -> messages.JobList:
     permission=permissions.READ_OR_SUBMIT,
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
 )
-async def get_job(call: Call) -> HandlerResult:
+async def get_job(call: ApiCall) -> HandlerResult:
     await call.wait_until_fresh()
     job = await find_job(call, parse_job_id(call.request))
     if job is None:
@@ -416,7 +416,7 @@ async def get_job(call: Call) -> HandlerResult:
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },
 )
-async def get_named_job(call: Call) -> HandlerResult:
+async def get_named_job(call: ApiCall) -> HandlerResult:
     await call.wait_until_fresh()
     job = call.named_job(call.request.parameters["name"])
     if job is None:
@@ -425,7 +425,7 @@ async def get_named_job(call: Call) -> HandlerResult:
     return _render_job(call, job, executions, named_etag_of(job.id, job.version))
 
 
-def _render_job(call: Call, job: Job, executions: list[Execution], etag: str) -> HandlerResult:
+def _render_job(call: ApiCall, job: Job, executions: list[Execution], etag: str) -> HandlerResult:
     request, state = call.request, call.services.state
     now_ms = call.services.now_ms()
     view = job_view(job, executions, state.key_of(job), request.response_format, now_ms)

@@ -18,7 +18,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import ArchiveView, ClusterView
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.cluster import is_live_voter, node_statuses
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.writes import record_action
@@ -49,7 +49,7 @@ MAX_LAG = 1_000
     kind="leader",
     replies={200: Reply(messages.Membership, "The members, as the leader has them.")},
 )
-async def list_members(call: Call) -> messages.Membership:
+async def list_members(call: ApiCall) -> messages.Membership:
     return _membership(call.services)
 
 
@@ -61,7 +61,7 @@ async def list_members(call: Call) -> messages.Membership:
     replies={200: Reply(messages.Membership, "The node is a member.")},
     problems=(Conflict,),
 )
-async def add_member(call: Call) -> messages.Membership:
+async def add_member(call: ApiCall) -> messages.Membership:
     services = call.services
     new: messages.NewMember = call.body()
     raft, http = _parse("raft", new.raft), _parse("http", new.http)
@@ -80,7 +80,7 @@ async def add_member(call: Call) -> messages.Membership:
     replies={200: Reply(messages.Membership, "The other nodes use the new addresses.")},
     problems=(Conflict,),
 )
-async def move_member(call: Call) -> messages.Membership | Response:
+async def move_member(call: ApiCall) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
     move: messages.MemberMove = call.body()
     if move.raft is None and move.http is None:
@@ -115,7 +115,7 @@ async def move_member(call: Call) -> messages.Membership | Response:
     replies={200: Reply(messages.Membership, "The node is no longer a member.")},
     problems=(Conflict,),
 )
-async def remove_member(call: Call) -> messages.Membership | Response:
+async def remove_member(call: ApiCall) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
     lose_history = call.query.choice("lose_history", ("true", "false")) == "true"
     async with _changing(services):
@@ -138,7 +138,7 @@ async def remove_member(call: Call) -> messages.Membership | Response:
     replies={200: Reply(messages.Membership, "The node is the leader.")},
     problems=(NotFound, Conflict),
 )
-async def transfer_leadership(call: Call) -> messages.Membership | Response:
+async def transfer_leadership(call: ApiCall) -> messages.Membership | Response:
     services = call.services
     transfer: messages.LeadershipTransfer = call.body()
     async with _changing(services):
@@ -162,7 +162,7 @@ async def _changing(services: Services) -> AsyncIterator[None]:
         yield
 
 
-async def _changed(call: Call, name: str, warnings: tuple[str, ...] = ()) -> messages.Membership:
+async def _changed(call: ApiCall, name: str, warnings: tuple[str, ...] = ()) -> messages.Membership:
     _log.info("%s succeeded for node %s", call.action, name)
     await record_action(call, name)
     return _membership(call.services, warnings)
@@ -175,7 +175,7 @@ def _successor(services: Services) -> str:
     return max(voters, key=lambda peer: peer.match_index or 0).name if voters else ""
 
 
-async def _ask_new_leader(call: Call) -> Response:
+async def _ask_new_leader(call: ApiCall) -> Response:
     """Let the new leader finish and record the request, even one that was forwarded already."""
     services = call.services
     assert services.forward is not None, "a node of a cluster can reach its peers"
@@ -259,7 +259,7 @@ def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.
 # --- keeping the removal of a node from losing history -----------------------------------------
 
 
-async def _require_history_elsewhere(call: Call, name: str) -> tuple[str, ...]:
+async def _require_history_elsewhere(call: ApiCall, name: str) -> tuple[str, ...]:
     """Raise Conflict if removing node `name` may lose history. Return warnings for the caller."""
     services = call.services
     replica, own = services.replica, services.archive.status()

@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.handler import HandlerResult
@@ -82,7 +82,7 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
     },
     problems=(Conflict, LIMIT_REACHED),
 )
-async def put_notification_rule(call: Call) -> HandlerResult:
+async def put_notification_rule(call: ApiCall) -> HandlerResult:
     body: messages.NotificationRulePut = call.body()
     definition = _parse_rule(call, _parse_name(call), body)
     status = await Write(call, ChangeStatus).propose(operations.PutNotificationRule(definition))
@@ -107,7 +107,7 @@ async def put_notification_rule(call: Call) -> HandlerResult:
     permission=permissions.READ,
     replies={200: Reply(messages.NotificationRuleList, "All rules, by name.")},
 )
-async def list_rules(call: Call) -> messages.NotificationRuleList:
+async def list_rules(call: ApiCall) -> messages.NotificationRuleList:
     await call.wait_until_fresh()
     services, scope = call.services, call.patterns or ()
     rules = [rule for _, rule in sorted(services.state.notification_rules.items())]
@@ -123,7 +123,7 @@ async def list_rules(call: Call) -> messages.NotificationRuleList:
     replies={200: Reply(messages.NotificationRuleChanged, "The rule is deleted.")},
     problems=(Conflict,),
 )
-async def delete_notification_rule(call: Call) -> messages.NotificationRuleChanged:
+async def delete_notification_rule(call: ApiCall) -> messages.NotificationRuleChanged:
     name = _parse_name(call)
     operation = operations.DeleteNotificationRule(name, call.patterns or ())
     if await Write(call, ChangeStatus).propose(operation) is ChangeStatus.UNKNOWN:
@@ -140,7 +140,7 @@ async def delete_notification_rule(call: Call) -> messages.NotificationRuleChang
     replies={201: Reply(messages.NotificationTestSent, "The job was created.")},
     problems=(Conflict,),
 )
-async def send_test(call: Call) -> HandlerResult:
+async def send_test(call: ApiCall) -> HandlerResult:
     name, write = _parse_name(call), Write(call, Changed)
 
     async def attempt() -> Changed:
@@ -165,7 +165,7 @@ def _no_such_rule(name: str) -> NotFound:
     )
 
 
-def _parse_name(call: Call) -> str:
+def _parse_name(call: ApiCall) -> str:
     """Return the name in the path of a write, which needs the feature level."""
     name = call.request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None:
@@ -174,7 +174,7 @@ def _parse_name(call: Call) -> str:
     return name
 
 
-def _parse_rule(call: Call, name: str, body: messages.NotificationRulePut) -> RuleDefinition:
+def _parse_rule(call: ApiCall, name: str, body: messages.NotificationRulePut) -> RuleDefinition:
     if body.ui_url and not _UI_URL.fullmatch(body.ui_url):
         detail = "expected an address such as https://jobs.example.com/ui/, without ? or #"
         raise InvalidRequest.at("ui_url", detail)
@@ -193,7 +193,7 @@ def _parse_rule(call: Call, name: str, body: messages.NotificationRulePut) -> Ru
     )
 
 
-def _parse_condition(call: Call, given: messages.NotificationCondition) -> Condition:
+def _parse_condition(call: ApiCall, given: messages.NotificationCondition) -> Condition:
     kind, allowed = given.kind, _FIELDS[given.kind]
     for field in given.__struct_fields__[1:]:
         if getattr(given, field) and field not in allowed:
@@ -216,7 +216,7 @@ def _parse_condition(call: Call, given: messages.NotificationCondition) -> Condi
     return Condition(kind, for_ms=given.for_ms or _DEFAULT_FOR_MS.get(kind, 0), **filters)
 
 
-def _parse_job(call: Call, job: messages.NotificationJob) -> NewJob:
+def _parse_job(call: ApiCall, job: messages.NotificationJob) -> NewJob:
     call.require_access(job.queue, "job.")
     call.services.require_queue(job.queue, "job.")
     reserved = ("notification",) if job.task else ("notification", "task")

@@ -7,7 +7,7 @@ from typing import Any
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, Overloaded, TimeballError
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.endpoints.workflows import parse_workflow
 from timeball.cluster.api.errors import BEYOND_LIMITS, change_error, create_error, refusal_error
@@ -54,7 +54,7 @@ _SCHEDULE_REFUSALS = {
     replies={200: Reply(messages.RowsSent, "One result per row, in order.")},
     problems=(Conflict,),
 )
-async def send_outbox_rows(call: Call) -> HandlerResult:
+async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     services = call.services
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
@@ -105,7 +105,7 @@ async def send_outbox_rows(call: Call) -> HandlerResult:
     return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
 
 
-def _is_unfinished(call: Call, given: str) -> bool:
+def _is_unfinished(call: ApiCall, given: str) -> bool:
     if (workflow := call.services.state.workflows.get(decode_workflow_id(given))) is not None:
         return workflow.state is WorkflowState.RUNNING and may_see_workflow(call, workflow)
     job = call.job(int(given)) if given.isascii() and given.isdigit() else None
@@ -124,7 +124,7 @@ def _previous_submit(latest: dict[LineName | str, str], key: str, job: operation
     return previous
 
 
-def _require_scope(call: Call, rows: list[messages.OutboxRow]) -> None:
+def _require_scope(call: ApiCall, rows: list[messages.OutboxRow]) -> None:
     if call.scope is not None:
         for place, row in enumerate(rows):
             for job in (
@@ -137,7 +137,7 @@ def _require_scope(call: Call, rows: list[messages.OutboxRow]) -> None:
 
 
 async def _parse(
-    call: Call, row: messages.OutboxRow
+    call: ApiCall, row: messages.OutboxRow
 ) -> ParsedJob | operations.CreateWorkflow | WorkflowResult | _ParsedChange:
     if sum(each is not None for each in (row.job, row.workflow, row.schedule)) != 1:
         raise InvalidRequest.at("job", "a row has one of `job`, `workflow` and `schedule`")
@@ -150,7 +150,7 @@ async def _parse(
     return JobParser(call.services, row.key).build(job, "")
 
 
-async def _parse_change(call: Call, change: messages.ScheduleChange) -> _ParsedChange:
+async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _ParsedChange:
     """Every refusal for good is an `InvalidRequest`. After a `Conflict`, a relay tries again."""
     services, put = call.services, change.job
     services.require_level(feature_levels.OUTBOX_SCHEDULES, "a schedule in an outbox")
@@ -174,7 +174,7 @@ async def _parse_change(call: Call, change: messages.ScheduleChange) -> _ParsedC
 
 
 def _render(
-    call: Call, row: messages.OutboxRow, parsed: ParsedJob | None, outcome: object
+    call: ApiCall, row: messages.OutboxRow, parsed: ParsedJob | None, outcome: object
 ) -> messages.RowResult:
     services = call.services
     if isinstance(outcome, RowReceipt) and outcome.is_workflow:
@@ -225,7 +225,7 @@ def _holds_most_rows(services: Services) -> bool:
     replies={200: Reply(messages.RowsReleased, "The keys are released.")},
     problems=(Conflict,),
 )
-async def release_outbox_rows(call: Call) -> HandlerResult:
+async def release_outbox_rows(call: ApiCall) -> HandlerResult:
     body: messages.RowKeys = call.body()
     call.services.require_level(feature_levels.OUTBOX, "the outbox")
     await call.services.propose(operations.ReleaseRows(body.keys))

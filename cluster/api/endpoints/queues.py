@@ -9,7 +9,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import BEYOND_LIMITS
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.preconditions import (
@@ -58,7 +58,7 @@ _CONFIGURES: dict[str, Any] = {
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.QueueList, "One page of queues.")},
 )
-async def list_queues(call: Call) -> messages.QueueList:
+async def list_queues(call: ApiCall) -> messages.QueueList:
     """A queue is listed if it holds jobs, has settings, or is named in the configuration file."""
     services = call.services
     limit = call.query.number(LIMIT)
@@ -82,7 +82,7 @@ async def list_queues(call: Call) -> messages.QueueList:
         200: Reply(messages.QueueDetails, "The queue. The ETag versions its settings.", ("ETag",))
     },
 )
-async def get_queue(call: Call) -> HandlerResult:
+async def get_queue(call: ApiCall) -> HandlerResult:
     """A name that no job has used yet is an empty queue."""
     services = call.services
     name = _parse_name(call)
@@ -99,7 +99,7 @@ async def get_queue(call: Call) -> HandlerResult:
     body=messages.QueueSettings,
     **_CONFIGURES,
 )
-async def put_queue(call: Call) -> HandlerResult:
+async def put_queue(call: ApiCall) -> HandlerResult:
     body: messages.QueueSettings = call.body()
     omitted = 0 if call.services.state.level >= feature_levels.ARCHIVE_LIMITS else -1
     no_quota = 0 if call.services.state.level >= feature_levels.QUEUE_QUOTAS else -1
@@ -123,7 +123,7 @@ async def put_queue(call: Call) -> HandlerResult:
     body=messages.QueueUpdate,
     **_CONFIGURES,
 )
-async def update_queue(call: Call) -> HandlerResult:
+async def update_queue(call: ApiCall) -> HandlerResult:
     body: messages.QueueUpdate = call.body()
     unset = msgspec.UNSET
     change = QueueChange(
@@ -149,7 +149,7 @@ def _declare_state_change(verb: str, state: str, summary: str) -> None:
         body_required=False,
         **_CONFIGURES,
     )
-    async def change_state(call: Call) -> HandlerResult:
+    async def change_state(call: ApiCall) -> HandlerResult:
         call.body()  # it has no fields; this rejects any that are sent
         return await _configure(call, QueueChange(state))
 
@@ -159,7 +159,7 @@ _declare_state_change("drain", DRAINING, "Drain a queue: reject new jobs, but ru
 _declare_state_change("resume", ACTIVE, "Resume a paused or draining queue")
 
 
-async def _configure(call: Call, change: QueueChange) -> HandlerResult:
+async def _configure(call: ApiCall, change: QueueChange) -> HandlerResult:
     reject_conditions(call.request, IF_NONE_MATCH)
     name = _parse_name(call)
     condition = parse_if_match(call.request)
@@ -184,7 +184,7 @@ async def _configure(call: Call, change: QueueChange) -> HandlerResult:
             raise InvalidRequest.at("body", BEYOND_LIMITS)
 
 
-def _parse_name(call: Call) -> str:
+def _parse_name(call: ApiCall) -> str:
     name = call.request.parameters["queue"]
     call.require_access(name)
     call.services.require_queue(name)

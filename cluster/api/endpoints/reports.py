@@ -23,7 +23,7 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_at_level, pack_value
 from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
@@ -86,7 +86,7 @@ class _Warned:
 Verdicts = Sequence[ItemResult | Refused | _Warned]
 PendingVerdicts = Awaitable[Verdicts]
 BatchOperation = Callable[[list[Any]], operations.AnyOperation]
-Reporter = Callable[[Call, Ids, Items, str], PendingVerdicts]
+Reporter = Callable[[ApiCall, Ids, Items, str], PendingVerdicts]
 """Proposes one report per execution id. The last argument is the prefix of field names in errors,
 with `{}` for the item's position."""
 
@@ -96,7 +96,7 @@ def _declare_report(
 ) -> None:
     """Declare both forms of a report that is written to the log."""
 
-    async def handle_batch(call: Call) -> HandlerResult:
+    async def handle_batch(call: ApiCall) -> HandlerResult:
         items = call.body().items
         if call.is_large and verb == "complete":
             await _pack_in_slices(call, [item.result for item in items], messages.MAX_PAYLOAD_BYTES)
@@ -105,7 +105,7 @@ def _declare_report(
         items.clear()  # free them while they are in the CPU cache
         return _batch_result(call.request, ids, await pending)
 
-    async def handle_single(call: Call) -> HandlerResult:
+    async def handle_single(call: ApiCall) -> HandlerResult:
         text = call.request.parameters["execution_id"]
         (verdict,) = await reporter(call, [text], [call.body()], "")
         return _single_result(render_report(text, verdict))
@@ -130,7 +130,7 @@ def _declare_report(
     )(handle_single)
 
 
-async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None:
+async def _pack_in_slices(call: ApiCall, values: list[Any], max_bytes: int) -> None:
     """Pack a large batch's values in advance. An invalid one raises later, with its item's name."""
     time_slice = call.services.time_slice
     for value in values:
@@ -140,7 +140,7 @@ async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None
             await time_slice.begin()
 
 
-def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
+def _complete(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     follow_ups: dict[int, tuple[operations.Success, Any]] = {}
     level: int = call.services.state.level
 
@@ -165,7 +165,7 @@ def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdict
     return _with_warnings(call, ids, pending, sent) if sent else pending
 
 
-def _annotate(call: Call, ids: Ids, items: Items) -> list[int]:
+def _annotate(call: ApiCall, ids: Ids, items: Items) -> list[int]:
     """Propose the progress and warnings of the reports that have any, and return their places."""
     places: list[int] = []
     for place, item in enumerate(items):
@@ -177,7 +177,7 @@ def _annotate(call: Call, ids: Ids, items: Items) -> list[int]:
 
 
 async def _with_warnings(
-    call: Call, ids: Ids, pending: PendingVerdicts, sent: dict[int, tuple[str, ...]]
+    call: ApiCall, ids: Ids, pending: PendingVerdicts, sent: dict[int, tuple[str, ...]]
 ) -> Verdicts:
     verdicts = list(await pending)
     for place, known in sent.items():
@@ -187,7 +187,7 @@ async def _with_warnings(
 
 
 async def _with_follow_ups(
-    call: Call, pending: PendingVerdicts, follow_ups: dict[int, tuple[operations.Success, Any]]
+    call: ApiCall, pending: PendingVerdicts, follow_ups: dict[int, tuple[operations.Success, Any]]
 ) -> Verdicts:
     """Propose the completions that have follow-ups, and put their verdicts among the others."""
     has_steps = any(item.steps for _, item in follow_ups.values())
@@ -212,7 +212,7 @@ async def _awaited(pending: PendingVerdicts) -> Verdicts:
     return await pending
 
 
-def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
+def _fail(call: ApiCall, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Failure:
         if item.timeout is not None and not _takes_timeouts(call):
             why = f"needs feature level {feature_levels.REPORTED_TIMEOUTS}"
@@ -223,11 +223,11 @@ def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     return _report(call, ids, items, build, operations.Fail)
 
 
-def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+def _start(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
     return _report(call, ids, items, _hold, operations.Start)
 
 
-def _release(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
     return _report(call, ids, items, _hold, operations.Release)
 
 
@@ -246,7 +246,7 @@ _declare_report(
     body=messages.Heartbeats,
     replies={200: Reply(messages.HeartbeatAnswers, "One verdict per item, in order.")},
 )
-async def heartbeat_executions(call: Call) -> HandlerResult:
+async def heartbeat_executions(call: ApiCall) -> HandlerResult:
     items = call.body().items
     if call.is_large:
         await _pack_in_slices(call, [item.progress for item in items], messages.MAX_PROGRESS_BYTES)
@@ -262,12 +262,12 @@ async def heartbeat_executions(call: Call) -> HandlerResult:
     replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
     problems=(Conflict, LeaseLost),
 )
-async def heartbeat_execution(call: Call) -> HandlerResult:
+async def heartbeat_execution(call: ApiCall) -> HandlerResult:
     (result,) = _heartbeat(call, [call.request.parameters["execution_id"]], [call.body()], "")
     return _single_result(result)
 
 
-def _heartbeat(call: Call, ids: Ids, items: Items, prefix: str) -> list[messages.Heartbeat]:
+def _heartbeat(call: ApiCall, ids: Ids, items: Items, prefix: str) -> list[messages.Heartbeat]:
     dispatcher = call.services.dispatcher
     results: list[messages.Heartbeat] = []
     # Validate all items first, so that a bad one leaves every lease unchanged.
@@ -304,7 +304,7 @@ _ANNOTATE_BYTES: Final = 128 * 1024
 _ANNOTATION_BYTES: Final = 64
 
 
-def annotate(call: Call, reports: list[tuple[str, Any]]) -> None:
+def annotate(call: ApiCall, reports: list[tuple[str, Any]]) -> None:
     """Propose what these reports add, each given with its execution id.
 
     They are proposed just before the outcomes that they belong to, so a report without them costs
@@ -325,7 +325,7 @@ def annotate(call: Call, reports: list[tuple[str, Any]]) -> None:
         call.services.propose(Annotate(items))
 
 
-def _annotation(call: Call, execution_id: str, report: Any) -> Annotation | None:
+def _annotation(call: ApiCall, execution_id: str, report: Any) -> Annotation | None:
     progress, warnings = b"", list(report.warnings or ())
     if report.progress is not None:
         try:
@@ -339,7 +339,7 @@ def _annotation(call: Call, execution_id: str, report: Any) -> Annotation | None
     return Annotation(job, nominal_ms, report.token, progress, texts)
 
 
-def other_warnings(call: Call, execution_id: str, sent: tuple[str, ...]) -> tuple[str, ...]:
+def other_warnings(call: ApiCall, execution_id: str, sent: tuple[str, ...]) -> tuple[str, ...]:
     """Return the warnings of a reported execution, apart from those that its worker has sent."""
     execution = call.services.state.execution(*call.identity(execution_id))
     if execution is None:
@@ -351,7 +351,7 @@ def other_warnings(call: Call, execution_id: str, sent: tuple[str, ...]) -> tupl
 
 
 def _report(
-    call: Call,
+    call: ApiCall,
     ids: Ids,
     items: Items,
     build: Callable[[int, int, Any, int], Any],
@@ -419,7 +419,7 @@ def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, 
     return job, nominal_ms, item.token
 
 
-def _failure(call: Call, job: int, nominal_ms: int, item: Any) -> operations.Failure:
+def _failure(call: ApiCall, job: int, nominal_ms: int, item: Any) -> operations.Failure:
     return operations.Failure(
         job,
         nominal_ms,
@@ -436,7 +436,7 @@ def _failure(call: Call, job: int, nominal_ms: int, item: Any) -> operations.Fai
     )
 
 
-def _retry_delay_ms(call: Call, job: int, nominal_ms: int, requested_ms: int | None) -> int:
+def _retry_delay_ms(call: ApiCall, job: int, nominal_ms: int, requested_ms: int | None) -> int:
     """Return the delay that a worker asks for, or -1 for that of the retry policy.
 
     A notification waits at least the policy's delay, or `Retry-After: 1` would use up its attempts.
@@ -450,11 +450,11 @@ def _retry_delay_ms(call: Call, job: int, nominal_ms: int, requested_ms: int | N
     return max(requested_ms, policy_ms)
 
 
-def _takes_timeouts(call: Call) -> bool:
+def _takes_timeouts(call: ApiCall) -> bool:
     return call.services.state.level >= feature_levels.REPORTED_TIMEOUTS
 
 
-def pack_output(call: Call, text: str) -> bytes:
+def pack_output(call: ApiCall, text: str) -> bytes:
     """Encode the end of an attempt's output. Below level 4 the report counts without it."""
     if call.services.state.level < feature_levels.ATTEMPT_OUTPUT:
         return b""

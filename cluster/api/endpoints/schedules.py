@@ -11,7 +11,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call, parse_job_id
+from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.errors import no_such_job, not_recurring
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.spec import Endpoints, Reply
@@ -74,7 +74,7 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
     },
     problems=(Conflict,),
 )
-async def explain_job(call: Call) -> messages.JobExplained:
+async def explain_job(call: ApiCall) -> messages.JobExplained:
     services, request = call.services, call.request
     limit = call.query.number(LIMIT)
     fires = call.query.number(_FIRES)
@@ -128,7 +128,7 @@ async def explain_job(call: Call) -> messages.JobExplained:
     body=messages.SchedulePreview,
     replies={200: Reply(messages.SchedulePreviewed, "The parsed schedule and its next runs.")},
 )
-async def preview_schedule(call: Call) -> messages.SchedulePreviewed:
+async def preview_schedule(call: ApiCall) -> messages.SchedulePreviewed:
     body: messages.SchedulePreview = call.body()
     now_ms = call.services.now_ms()
     after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
@@ -186,7 +186,7 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
     ),
     replies={200: Reply(messages.ScheduleList, "One page of recurring jobs.")},
 )
-async def list_schedules(call: Call) -> messages.ScheduleList:
+async def list_schedules(call: ApiCall) -> messages.ScheduleList:
     services, query = call.services, call.query
     limit, wanted = query.number(LIMIT), _parse_filter(call)
     fires = query.number(_LISTED_FIRES)
@@ -217,7 +217,7 @@ async def list_schedules(call: Call) -> messages.ScheduleList:
     return messages.ScheduleList(views, None, applied_index)
 
 
-def _parse_filter(call: Call) -> Callable[[Job], bool]:
+def _parse_filter(call: ApiCall) -> Callable[[Job], bool]:
     queue, tag = call.query.queue(), call.query.tag()
     state = call.query.choice("state", _STATES)
     search = call.query.get("search", "").lower()
@@ -243,7 +243,7 @@ def _state_of(job: Job) -> messages.ScheduleState:
     return "parked" if job.recurrence.parked else "paused" if job.recurrence.paused_ms else "active"
 
 
-def _schedule_view(call: Call, job: Job, fires: int, outcomes: int) -> messages.ScheduleView:
+def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messages.ScheduleView:
     state, now_ms, recurrence = call.services.state, call.services.now_ms(), job.recurrence
     assert recurrence is not None
     executions = list(state.executions_of(job))

@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.archive import queries
 from timeball.cluster.archive.interface import ArchiveUnavailable
@@ -55,7 +55,7 @@ _SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 
     ),
     replies={200: Reply(messages.Statistics, "The series, the busiest first.")},
 )
-async def get_statistics(call: Call) -> messages.Statistics:
+async def get_statistics(call: ApiCall) -> messages.Statistics:
     services = call.services
     await call.wait_until_fresh()
     now_ms = services.now_ms()
@@ -84,7 +84,7 @@ async def get_statistics(call: Call) -> messages.Statistics:
     )
 
 
-def _parse(call: Call, now_ms: int) -> queries.StatisticsQuery:
+def _parse(call: ApiCall, now_ms: int) -> queries.StatisticsQuery:
     query = call.query
     before_ms = query.timestamp("before")
     after_ms = query.timestamp("after")
@@ -135,7 +135,7 @@ def _kept_ms(step_ms: int) -> int:
     return max(kept for width, kept in queries.RESOLUTIONS.items() if step_ms % width == 0)
 
 
-async def _series_view(call: Call, series: queries.Series) -> messages.StatisticsSeries:
+async def _series_view(call: ApiCall, series: queries.Series) -> messages.StatisticsSeries:
     await call.services.time_slice.begin()
     buckets = [_bucket_view(bucket) for bucket in series.buckets]
     total = _bucket_view(series.total)

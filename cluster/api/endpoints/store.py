@@ -13,7 +13,7 @@ import zstandard
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotCaughtUp, Unavailable, from_problem
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.backup import PAUSE_FACTOR, SLICE_S
 from timeball.cluster.api.handler import AUTHORIZATION
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
@@ -37,7 +37,7 @@ endpoints = Endpoints("store")
     replies={200: Reply(messages.StoreInfo, "The id and the time.")},
     problems=(Conflict, Unavailable),
 )
-async def get_store(call: Call) -> messages.StoreInfo:
+async def get_store(call: ApiCall) -> messages.StoreInfo:
     services = call.services
     await services.wait_until_caught_up()
     services.require_level(feature_levels.LARGE_VALUES, "an object store")
@@ -65,7 +65,7 @@ def _cluster_id(services: Services) -> str:
     replies={200: Reply(messages.UnusedValues, "Those of the given values that are unused.")},
     problems=(Conflict, NotCaughtUp, Unavailable),
 )
-async def find_unused_values(call: Call) -> messages.UnusedValues:
+async def find_unused_values(call: ApiCall) -> messages.UnusedValues:
     services = call.services
     body: messages.StoredPrefixes = call.body()
     is_local = call.query.choice("local", ("true", "false")) == "true"
@@ -83,7 +83,7 @@ async def find_unused_values(call: Call) -> messages.UnusedValues:
     return messages.UnusedValues(prefixes=unused, cluster=cluster, now_ms=services.now_ms())
 
 
-async def _unused_at(node: NodeSettings, call: Call, prefixes: list[str]) -> list[str]:
+async def _unused_at(node: NodeSettings, call: ApiCall, prefixes: list[str]) -> list[str]:
     services, health = call.services, call.services.roster.health
     is_trusted = services.roster.votes(node.name) or health.reaches(node.name)
     if health.is_foreign(node.name) or not is_trusted:  # it must not get the caller's key

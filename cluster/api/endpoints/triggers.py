@@ -21,7 +21,7 @@ from timeball.client.errors import (
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call, parse_job_id
+from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.errors import (
@@ -92,7 +92,7 @@ _OWN_TAGS = (OWNER_TAG, "django:")
     },
     problems=(Conflict, KeyReused, LIMIT_REACHED),
 )
-async def trigger_job(call: Call) -> HandlerResult:
+async def trigger_job(call: ApiCall) -> HandlerResult:
     services, request = call.services, call.request
     services.require_capacity()
     reject_conditions(request)
@@ -144,7 +144,7 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
     },
     problems=(Conflict, LIMIT_REACHED),
 )
-async def backfill_job(call: Call) -> messages.JobBackfilled:
+async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     services, request = call.services, call.request
     services.require_capacity()
     reject_conditions(request)
@@ -169,7 +169,7 @@ async def backfill_job(call: Call) -> messages.JobBackfilled:
 
 
 async def _backfill(
-    call: Call, write: Write[Backfilled], start_ms: int, until_ms: int
+    call: ApiCall, write: Write[Backfilled], start_ms: int, until_ms: int
 ) -> Backfilled:
     """Propose the range's nominal times, computing them again if the job changes meanwhile."""
     for _ in range(BACKFILL_TRIES):
@@ -184,7 +184,7 @@ async def _backfill(
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
 
-async def _only_archived(call: Call, job_id: int, nominals: list[int]) -> set[int]:
+async def _only_archived(call: ApiCall, job_id: int, nominals: list[int]) -> set[int]:
     """Return the times whose executions have left memory, so that the state would repeat them."""
     pairs = read_archived(call, [(job_id, nominal_ms) for nominal_ms in nominals])
     found = {archived.execution.nominal_ms async for _, archived in pairs if archived is not None}
@@ -233,7 +233,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     },
     problems=(Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
-async def rerun_job(call: Call) -> HandlerResult:
+async def rerun_job(call: ApiCall) -> HandlerResult:
     services = call.services
     services.require_capacity()
     body: messages.RerunRequest = call.body()
@@ -252,7 +252,7 @@ async def rerun_job(call: Call) -> HandlerResult:
     return pending.finish()
 
 
-async def _find_original(call: Call) -> Job:
+async def _find_original(call: ApiCall) -> Job:
     job_id = parse_job_id(call.request)
     job = await find_job(call, job_id)
     if job is None:  # a deposed leader must not deny that it exists

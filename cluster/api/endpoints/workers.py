@@ -13,7 +13,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
@@ -75,7 +75,7 @@ _WAIT = number_parameter("wait_ms", range(60_001), "How long to wait.", 0)
     ),
     replies={200: Reply(messages.WorkerList, "One page of workers.")},
 )
-async def list_workers(call: Call) -> messages.WorkerList:
+async def list_workers(call: ApiCall) -> messages.WorkerList:
     """A worker is listed if the leader has heard from it recently, or if it holds a lease."""
     services, query = call.services, call.query
     limit, queue = query.number(LIMIT), query.queue()
@@ -111,7 +111,7 @@ async def list_workers(call: Call) -> messages.WorkerList:
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},
 )
-async def list_worker_executions(call: Call) -> messages.ExecutionList:
+async def list_worker_executions(call: ApiCall) -> messages.ExecutionList:
     name, limit = _parse_name(call.request), call.query.number(LIMIT)
     (after,) = call.query.cursor(_HELD, 1) or (0,)
     await call.wait_until_fresh()
@@ -136,7 +136,7 @@ async def list_worker_executions(call: Call) -> messages.ExecutionList:
     ),
     replies={200: Reply(messages.Cancellations, "Those that this node has applied recently.")},
 )
-async def await_cancellations(call: Call) -> messages.Cancellations:
+async def await_cancellations(call: ApiCall) -> messages.Cancellations:
     """Optional: the next heartbeat reports a cancellation too, but later."""
     name, waiters, visible = _parse_name(call.request), call.services.cancel_waiters, call.visible
     after = call.query.number(_AFTER)
@@ -158,7 +158,7 @@ async def await_cancellations(call: Call) -> messages.Cancellations:
     replies={200: Reply(messages.WorkerRegistered, "The worker is listed.")},
     problems=(NotFound,),
 )
-async def describe_worker(call: Call) -> messages.WorkerRegistered:
+async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     """Optional: claims alone list a worker, but without its host, version and concurrency."""
     body: messages.WorkerDescription = call.body()
     name = _parse_name(call.request)
@@ -190,14 +190,14 @@ async def describe_worker(call: Call) -> messages.WorkerRegistered:
     kind="leader",
     replies={200: Reply(messages.WorkerRemoved, "Its leases and its instruction are unchanged.")},
 )
-async def remove_worker(call: Call) -> messages.WorkerRemoved:
+async def remove_worker(call: ApiCall) -> messages.WorkerRemoved:
     entries = _entries(call, _parse_name(call.request))
     for entry in entries:
         call.services.dispatcher.workers().remove(entry)
     return messages.WorkerRemoved(bool(entries))
 
 
-def _entries(call: Call, name: str) -> list[Presence]:
+def _entries(call: ApiCall, name: str) -> list[Presence]:
     """Return a worker's entries in the queues that the caller may use."""
     entries = call.services.dispatcher.workers().of_worker(name)
     return [one for one in entries if call.may_use(one.queue)]
@@ -209,7 +209,7 @@ def _entries(call: Call, name: str) -> list[Presence]:
     permission=permissions.READ_CLUSTER,
     replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
 )
-async def get_worker(call: Call) -> messages.WorkerDetails:
+async def get_worker(call: ApiCall) -> messages.WorkerDetails:
     name = _parse_name(call.request)
     await call.wait_until_fresh()
     return _render_worker(call.services, name, [])
@@ -227,7 +227,7 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
         replies={200: Reply(messages.WorkerDetails, outcome)},
         problems=(LIMIT_REACHED,) if instruction else (),
     )
-    async def instruct(call: Call) -> messages.WorkerDetails:
+    async def instruct(call: ApiCall) -> messages.WorkerDetails:
         call.body()  # it has no fields; this rejects any that are sent
         name = _parse_name(call.request)
         write = Write(call, ChangeStatus)
@@ -241,7 +241,7 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
         return _render_worker(call.services, name, warnings)
 
 
-async def _is_known(call: Call, name: str, instruction: str) -> bool:
+async def _is_known(call: ApiCall, name: str, instruction: str) -> bool:
     clears = not instruction and name in call.services.state.instructions
     return clears or bool(_entries(call, name)) or name in await leases_by_worker(call)
 
@@ -280,7 +280,7 @@ def _parse_name(request: Request) -> str:
     return _checked_name(request.parameters["worker"], "worker")
 
 
-def _parse_query_name(call: Call, field: str) -> str:
+def _parse_query_name(call: ApiCall, field: str) -> str:
     return _checked_name(call.query[field], field) if field in call.query else ""
 
 
@@ -295,7 +295,7 @@ def _checked_name(text: str, field: str) -> str:
 # --- the list of workers, from the leader's registry and the current leases --------------------
 
 
-async def leases_by_worker(call: Call) -> dict[str, list[Held]]:
+async def leases_by_worker(call: ApiCall) -> dict[str, list[Held]]:
     """Return the leases that the caller may see, oldest first. Yields to the loop in between."""
     leased = list(call.services.state.leased.values())
     found: dict[str, list[Held]] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Overloaded, QueueDraining
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.errors import (
     no_such_execution,
@@ -94,7 +94,7 @@ _PARENTS = number_parameter(
     },
     problems=(NotFound, Conflict, QueueDraining, LIMIT_REACHED),
 )
-async def create_workflow(call: Call) -> HandlerResult:
+async def create_workflow(call: ApiCall) -> HandlerResult:
     call.services.require_capacity()
     body: messages.NewWorkflow = call.body()
     write = Write(call, WorkflowResult)
@@ -108,7 +108,7 @@ async def create_workflow(call: Call) -> HandlerResult:
 
 
 async def _create(
-    call: Call, write: Write[WorkflowResult], body: messages.NewWorkflow
+    call: ApiCall, write: Write[WorkflowResult], body: messages.NewWorkflow
 ) -> WorkflowResult:
     require_workflows(call.services)
     key = parse_idempotency_key(call.request, body.idempotency_key)
@@ -118,7 +118,7 @@ async def _create(
 
 
 async def parse_workflow(
-    call: Call, body: messages.NewWorkflow, key: str
+    call: ApiCall, body: messages.NewWorkflow, key: str
 ) -> operations.CreateWorkflow | WorkflowResult:
     """Upload a workflow's draft and return the operation that creates it, or a known result."""
     graph = await parse_graph(
@@ -149,7 +149,7 @@ async def parse_workflow(
     ),
     replies={200: Reply(messages.WorkflowList, "One page of workflows.")},
 )
-async def list_workflows(call: Call) -> messages.WorkflowList:
+async def list_workflows(call: ApiCall) -> messages.WorkflowList:
     services, query = call.services, call.query
     limit, after = query.number(LIMIT), query.cursor("workflows", 1)
     wanted = WorkflowFilter(
@@ -186,7 +186,7 @@ async def list_workflows(call: Call) -> messages.WorkflowList:
     ),
     replies={200: Reply(messages.WorkflowView, "The workflow, with one page of steps.")},
 )
-async def get_workflow(call: Call) -> HandlerResult:
+async def get_workflow(call: ApiCall) -> HandlerResult:
     services, request, query = call.services, call.request, call.query
     limit = query.number(_STEPS)
     wanted = _STEP_STATES.get(query.choice("state", _STEP_STATES) or "")
@@ -221,7 +221,7 @@ async def get_workflow(call: Call) -> HandlerResult:
     return HandlerResult(view, headers=headers)
 
 
-def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[views.Step]:
+def _named_step(call: ApiCall, workflow: Workflow, wanted: int | None) -> list[views.Step]:
     name = call.query["step"]
     step = workflow.find(name)
     if step is None:
@@ -237,7 +237,7 @@ def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[view
     parameters=(_START,),
     replies={200: Reply(messages.WorkflowGraph, "All states, and the shape of some steps.")},
 )
-async def get_workflow_graph(call: Call) -> messages.WorkflowGraph:
+async def get_workflow_graph(call: ApiCall) -> messages.WorkflowGraph:
     start = call.query.number(_START)
     await call.wait_until_fresh()
     workflow = await find_workflow(call)
@@ -259,7 +259,7 @@ async def get_workflow_graph(call: Call) -> messages.WorkflowGraph:
     body_required=False,
     replies={200: _CHANGED},
 )
-async def cancel_workflow(call: Call) -> messages.WorkflowChanged:
+async def cancel_workflow(call: ApiCall) -> messages.WorkflowChanged:
     body: messages.WorkflowCancel = call.body()
     write = Write(call, WorkflowResult)
 
@@ -280,7 +280,7 @@ async def cancel_workflow(call: Call) -> messages.WorkflowChanged:
     replies={200: _CHANGED},
     problems=(Conflict, LIMIT_REACHED),
 )
-async def retry_workflow(call: Call) -> messages.WorkflowChanged:
+async def retry_workflow(call: ApiCall) -> messages.WorkflowChanged:
     write = Write(call, WorkflowResult)
 
     async def attempt() -> WorkflowResult:
@@ -301,7 +301,7 @@ async def retry_workflow(call: Call) -> messages.WorkflowChanged:
         return _render_change(call, await write.run(attempt))
 
 
-async def _suspended_steps(call: Call, workflow: Workflow) -> list[views.Step]:
+async def _suspended_steps(call: ApiCall, workflow: Workflow) -> list[views.Step]:
     """Find the suspended steps, a time slice at a time."""
     state, time_slice = call.services.state, call.services.time_slice
     found: list[views.Step] = []
@@ -314,7 +314,7 @@ async def _suspended_steps(call: Call, workflow: Workflow) -> list[views.Step]:
     return found
 
 
-def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChanged:
+def _render_change(call: ApiCall, result: WorkflowResult) -> messages.WorkflowChanged:
     workflow_id = encode_workflow_id(result.id)
     match result.status:
         case ChangeStatus.CHANGED:
@@ -350,7 +350,7 @@ def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChang
     replies={200: Reply(messages.ParentResults, "One page of parents.")},
     problems=(Conflict,),
 )
-async def list_parents(call: Call) -> messages.ParentResults:
+async def list_parents(call: ApiCall) -> messages.ParentResults:
     """They are the step's input, so its own queue is enough, as for its payload."""
     limit = call.query.number(_PARENTS)
     position = call.query.cursor("parents", 3)
@@ -367,7 +367,7 @@ async def list_parents(call: Call) -> messages.ParentResults:
     return messages.ParentResults(parents, None if rest is None else encode_cursor("parents", rest))
 
 
-def _find_step(call: Call) -> views.Step:
+def _find_step(call: ApiCall) -> views.Step:
     """Return the step that the execution in the path runs. Raises NotFound."""
     text, state = call.request.parameters["execution_id"], call.services.state
     job_id, nominal_ms = call.identity(text)
@@ -379,7 +379,7 @@ def _find_step(call: Call) -> views.Step:
     return step
 
 
-async def _find_current(call: Call) -> Workflow:
+async def _find_current(call: ApiCall) -> Workflow:
     """Like `find_workflow`, but a deposed leader must not deny that a workflow exists."""
     text = call.request.parameters["workflow_id"]
     if call.services.state.workflows.get(decode_workflow_id(text)) is None:
@@ -387,5 +387,5 @@ async def _find_current(call: Call) -> Workflow:
     return await find_workflow(call, with_steps=False)
 
 
-def _is_archived(call: Call, workflow: Workflow) -> bool:
+def _is_archived(call: ApiCall, workflow: Workflow) -> bool:
     return call.services.state.workflows.get(workflow.id) is None

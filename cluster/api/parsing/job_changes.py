@@ -6,7 +6,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import change_error, conflict_at
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
@@ -34,7 +34,7 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
     return [name for name, (before, after) in pairs.items() if before != after]
 
 
-def require_same_keys(call: Call, job: Job, new: operations.NewJob) -> None:
+def require_same_keys(call: ApiCall, job: Job, new: operations.NewJob) -> None:
     """Raise Conflict if a definition has another queue, partition key or concurrency key."""
     wanted = (new.queue, new.partition_key, (new.options or NO_OPTIONS).concurrency_key)
     if wanted != (job.queue, job.partition_key, job.options.concurrency_key):
@@ -58,7 +58,7 @@ def replacement(new: operations.NewJob, level: int) -> operations.Change:
     )
 
 
-def require_name_prefix(call: Call, name: str, queue: str) -> None:
+def require_name_prefix(call: ApiCall, name: str, queue: str) -> None:
     """Check a name that the caller wants to take.
 
     Names are cluster-wide. If a key that is limited to queues could try any name, it would learn
@@ -71,7 +71,7 @@ def require_name_prefix(call: Call, name: str, queue: str) -> None:
         )
 
 
-def require_own_name(call: Call, name: str, queue: str) -> None:
+def require_own_name(call: ApiCall, name: str, queue: str) -> None:
     """Check the name of a new job. It may belong to a job that the caller cannot see."""
     require_name_prefix(call, name, queue)
     if call.services.state.named(name) is not None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.http.messages import Format
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
@@ -35,9 +35,9 @@ _NAMES_SHOWN: Final = 3
 
 
 class Caller(Protocol):
-    """What the API key of a request may see; see `Call`."""
+    """What the API key of a request may see; see `ApiCall`."""
 
-    def may_see_relative(self, table: Table, job_id: int) -> bool: ...
+    def may_see_relative(self, table: ExecutionTable, job_id: int) -> bool: ...
 
     def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool: ...
 
@@ -59,7 +59,7 @@ def delivered_table(
     )
 
 
-def stream_lengths(table: Table) -> dict[str, int] | None:
+def stream_lengths(table: ExecutionTable) -> dict[str, int] | None:
     """Return the number of items in each stream; None if there is none."""
     streams = table.streams
     return None if streams is None else {name: x.length for name, x in streams.by_name.items()}
@@ -84,7 +84,7 @@ def worker_checkpoint(
 
 
 def checkpoint_view(
-    caller: Caller, table: Table, checkpoint: Checkpoint, form: Format
+    caller: Caller, table: ExecutionTable, checkpoint: Checkpoint, form: Format
 ) -> messages.CheckpointView:
     """Render a checkpoint for a reader."""
     checkpoint = _as_shown(caller, table, checkpoint)
@@ -138,7 +138,7 @@ def cleanup_deadline(execution: Execution) -> str | None:
     return None if cleanup is None else render_timestamp(cleanup.deadline_ms)
 
 
-def parent_id(caller: Caller, table: Table) -> str | None:
+def parent_id(caller: Caller, table: ExecutionTable) -> str | None:
     """Return the id of the execution that called this one, if one did."""
     parent = table.parent
     if parent is None or not caller.may_see_relative(table, parent.job):
@@ -146,7 +146,7 @@ def parent_id(caller: Caller, table: Table) -> str | None:
     return encode_execution_id(str(parent.job), parent.nominal_ms)
 
 
-def _as_shown(caller: Caller, table: Table, checkpoint: Checkpoint) -> Checkpoint:
+def _as_shown(caller: Caller, table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint:
     if checkpoint.child is None or caller.may_see_relative(table, checkpoint.child[0]):
         return checkpoint
     return replace(checkpoint, child=None, value=b"", error=None)

@@ -20,7 +20,7 @@ from timeball.client.errors import (
     TooLarge,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import refusal_error, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.workflows.graphs import parse_graph, parse_one_shot, upload_draft
@@ -53,7 +53,7 @@ class Refused:
 
 
 async def complete_with_follow_ups(
-    call: Call, success: operations.Success, item: Completion, invalid: InvalidRequest | None
+    call: ApiCall, success: operations.Success, item: Completion, invalid: InvalidRequest | None
 ) -> ItemResult | Refused:
     """Propose a success with its follow-ups, or else the failure. Raises consensus errors.
 
@@ -97,7 +97,7 @@ async def _wait_for_room(services: Services, success: operations.Success) -> boo
 
 
 async def _operation(
-    call: Call, success: operations.Success, item: Completion
+    call: ApiCall, success: operations.Success, item: Completion
 ) -> operations.SucceedWithFollowUps:
     require_workflows(call.services)
     call.require(permissions.SUBMIT)
@@ -108,7 +108,7 @@ async def _operation(
     return operations.SucceedWithFollowUps(success, jobs, part)
 
 
-async def _parse_jobs(call: Call, specs: list[messages.NewJob]) -> list[operations.NewJob]:
+async def _parse_jobs(call: ApiCall, specs: list[messages.NewJob]) -> list[operations.NewJob]:
     if len(specs) > messages.MAX_BATCH:
         detail = f"{len(specs):,} jobs, more than {messages.MAX_BATCH:,}: use `steps`"
         raise TooLarge.at("jobs", detail)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.errors import refusal_error
@@ -58,7 +58,7 @@ class ParsedGraph:
 
 
 async def parse_graph(
-    call: Call,
+    call: ApiCall,
     steps: dict[str, messages.NewStep],
     *,
     hashed: bool = False,
@@ -163,7 +163,9 @@ def _cycle_error(names: list[str], parents: list[list[int]], unmet: list[int]) -
     )
 
 
-def parse_one_shot(call: Call, parser: JobParser, spec: messages.NewJob, prefix: str) -> ParsedJob:
+def parse_one_shot(
+    call: ApiCall, parser: JobParser, spec: messages.NewJob, prefix: str
+) -> ParsedJob:
     """Convert a step or a follow-up job, which the caller must be allowed to submit."""
     if spec.schedule is not None and not isinstance(spec.schedule, messages.At | messages.After):
         detail = "must be `at` or `after`, because a step or follow-up job runs once"
@@ -174,7 +176,7 @@ def parse_one_shot(call: Call, parser: JobParser, spec: messages.NewJob, prefix:
 class _Builder:
     """Converts steps whose parents it has converted before."""
 
-    def __init__(self, call: Call, count: int, hashed: bool, ignore_headers: bool) -> None:
+    def __init__(self, call: ApiCall, count: int, hashed: bool, ignore_headers: bool) -> None:
         self._call = call
         self._parser = JobParser(call.services)
         self._hashed = hashed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 from timeball.client import messages
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import no_such_workflow
 from timeball.cluster.api.views.workflows import Step
 from timeball.cluster.archive.interface import ArchiveUnavailable
@@ -25,7 +25,7 @@ from timeball.cluster.wire.ids import decode_workflow_id
 _PAGE_BYTES = 1024 * 1024
 
 
-async def find_workflow(call: Call, *, with_steps: bool = True) -> Workflow:
+async def find_workflow(call: ApiCall, *, with_steps: bool = True) -> Workflow:
     """Return the workflow whose id is in the path. Raises NotFound, also if it is hidden."""
     services, text = call.services, call.request.parameters["workflow_id"]
     workflow_id = decode_workflow_id(text)
@@ -40,7 +40,7 @@ async def find_workflow(call: Call, *, with_steps: bool = True) -> Workflow:
 
 
 async def with_results(
-    call: Call, steps: list[Step], rest: tuple[int, int] | None
+    call: ApiCall, steps: list[Step], rest: tuple[int, int] | None
 ) -> tuple[list[Step], tuple[int, int] | None]:
     """Read the results of a page of archived steps. Returns those that fit, and the next step."""
     ends = {(subgraph, at): end for subgraph, at in steps if (end := subgraph.ends[at]) is not None}
@@ -57,7 +57,7 @@ async def with_results(
 
 
 async def workflows_page(
-    call: Call, wanted: WorkflowFilter, below: int | None, limit: int
+    call: ApiCall, wanted: WorkflowFilter, below: int | None, limit: int
 ) -> tuple[list[Workflow], int | None, messages.HistoryStatus]:
     """List workflows by descending id. Returns the page, and the id at which the next begins."""
     services = call.services
@@ -81,7 +81,7 @@ async def workflows_page(
 
 
 def _from_memory(
-    call: Call, wanted: WorkflowFilter, below: int | None, limit: int
+    call: ApiCall, wanted: WorkflowFilter, below: int | None, limit: int
 ) -> tuple[dict[int, Workflow], int | None]:
     candidates = call.services.state.workflows.newest_first(below)
     found: dict[int, Workflow] = {}

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 
 
 class _Name(str):
@@ -43,7 +43,7 @@ _json = msgspec.json.Decoder(_Body, dec_hook=_call)
 _msgpack = msgspec.msgpack.Decoder(_Body, dec_hook=_call)
 
 
-def repeated_name_errors(call: Call) -> dict[int, InvalidRequest]:
+def repeated_name_errors(call: ApiCall) -> dict[int, InvalidRequest]:
     """Return an error for each item of a batch that repeats a name. Any other body is item 0.
 
     The body must already have been decoded as its message.
@@ -66,7 +66,7 @@ def repeated_name_errors(call: Call) -> dict[int, InvalidRequest]:
     return errors
 
 
-def require_unique_names(call: Call) -> None:
+def require_unique_names(call: ApiCall) -> None:
     """Raise InvalidRequest if the body's `steps` repeat a name."""
     if errors := repeated_name_errors(call):
         raise errors[min(errors)]

@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import EMPTY, render_value
 from timeball.cluster.api.errors import conflict_at, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
@@ -44,7 +44,7 @@ _WHENS = get_args(messages.When)
 _DEFAULT_RETRY = messages.NewStep().retry
 
 
-async def parse_steps(call: Call, body: messages.JobPut) -> StoredWorkflow | None:
+async def parse_steps(call: ApiCall, body: messages.JobPut) -> StoredWorkflow | None:
     """Check and convert a put's steps, if it has any. This may yield to the event loop."""
     if body.steps is None:
         return None

@@ -20,7 +20,7 @@ from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.model.durable import (
     RECORD_BYTES,
     TABLE_BYTES,
-    Table,
+    ExecutionTable,
     checkpoint_bytes,
     message_bytes,
 )
@@ -40,7 +40,7 @@ from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Writte
 from timeball.cluster.state.schema.streams import Append
 from timeball.cluster.state.store import Store
 
-_NO_TABLE: Final = Table()
+_NO_TABLE: Final = ExecutionTable()
 """Read in place of a table that does not exist yet. Never modified."""
 
 
@@ -238,7 +238,7 @@ def _send(store: Store, operation: SendMessage) -> Written:
 
 
 def _receiver(
-    store: Store, execution: Execution, table: Table, message: Message
+    store: Store, execution: Execution, table: ExecutionTable, message: Message
 ) -> Checkpoint | None:
     """Return the oldest receive that still waits for a message. Older ones time out."""
     while (receive := table.first_receiver(message.name)) is not None:
@@ -247,7 +247,9 @@ def _receiver(
     return receive
 
 
-def _deliver(store: Store, execution: Execution, table: Table, received: Checkpoint) -> Written:
+def _deliver(
+    store: Store, execution: Execution, table: ExecutionTable, received: Checkpoint
+) -> Written:
     """A message that an execution waits for is work in progress."""
     size = checkpoint_bytes(received) - checkpoint_bytes(table.checkpoints[received.name])
     if not table.fits(store.level, size):
@@ -258,7 +260,7 @@ def _deliver(store: Store, execution: Execution, table: Table, received: Checkpo
     return Written(WriteStatus.STORED, tables.settle(store, execution, received))
 
 
-def _keep(store: Store, execution: Execution, table: Table, message: Message) -> Written:
+def _keep(store: Store, execution: Execution, table: ExecutionTable, message: Message) -> Written:
     """A message for the mailbox is new work."""
     size = message_bytes(message)
     if (

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import endings, tables
 from timeball.cluster.state.apply.executions import finish_cancelled, request_cancel, reschedule
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import feature_levels
@@ -74,7 +74,7 @@ def _allow_cleanup(store: Store, execution: Execution, timeout_ms: int, why: str
         tables.wake(store, execution)
 
 
-def _interrupt(store: Store, execution: Execution, table: Table) -> None:
+def _interrupt(store: Store, execution: Execution, table: ExecutionTable) -> None:
     """Fix the point at which every replay is cancelled: no later message or result moves it."""
     endings.abandon(store, table.children.values(), table.scope)
     for one in list(table.checkpoints.values()):

@@ -42,7 +42,7 @@ class DurableIndex:
         """The executions whose tables have `overdraws` set."""
         self.debts: dict[str, int] = {}
         self.debtors: dict[str, dict[Execution, None]] = {}
-        """The sum of `Table.debt`, and the executions that have one, for each queue with any."""
+        """The sum of `ExecutionTable.debt`, and the executions that have one, by queue."""
         self.shortages: list[Shortage] = []
         """Only within one entry."""
         self.keys = KeyHolders()

@@ -40,7 +40,7 @@ _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS = 11, 14, 20
 _PENDING: Final = CheckpointStatus.PENDING
 
 
-class Table:
+class ExecutionTable:
     """What one execution has stored. `Execution.table` is None until it needs one."""
 
     __slots__ = slots(
@@ -140,9 +140,9 @@ class Table:
         return fields[: _LEVEL_9_FIELDS if is_level_9 else _LEVEL_7_FIELDS]
 
     @staticmethod
-    def from_record(record: TableRecord) -> Table:
+    def from_record(record: TableRecord) -> ExecutionTable:
         """Undo `stored`."""
-        table = Table()
+        table = ExecutionTable()
         table.generation = record.generation
         table._fill(record.checkpoints, record.messages, record.past_message_ids)
         table.recent_failures = list(record.recent_failures)

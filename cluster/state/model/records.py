@@ -25,7 +25,7 @@ from timeball.cluster.state.model.attempts import Attempt as Attempt
 from timeball.cluster.state.model.attempts import AttemptRecord as AttemptRecord
 from timeball.cluster.state.model.attempts import Outcome as Outcome
 from timeball.cluster.state.model.backoff import jitter_offset
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import TableRecord  # noqa: F401 — named by a layout
@@ -109,7 +109,7 @@ class Execution:
         self.reason = ""
         self.result = b""
         self.tries: Attempt | tuple[Attempt, ...] | None = None
-        self.table: Table | None = None
+        self.table: ExecutionTable | None = None
         """Its checkpoints, messages and parent; None for most executions."""
         self.size = 0
         """The bytes that it is charged for (see `sizes.execution_bytes`)."""
@@ -146,7 +146,7 @@ class Execution:
             attempts = [Attempt.from_record(one) for one in record.attempts]
             execution.tries = attempts[0] if len(attempts) == 1 else tuple(attempts)
         if record.table is not None:
-            execution.table = Table.from_record(record.table)
+            execution.table = ExecutionTable.from_record(record.table)
         return execution
 
     def rewind(self, now_ms: int) -> None:

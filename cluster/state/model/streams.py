@@ -101,7 +101,7 @@ class Stream:
 
 
 class Streams:
-    """`Table.streams`, which is None until the execution writes an item."""
+    """`ExecutionTable.streams`, which is None until the execution writes an item."""
 
     __slots__ = ("by_name", "is_full", "last_append", "stays_full")
 

@@ -141,7 +141,7 @@ class Cleanup(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored fields of a `model.durable.Table`, which explains them."""
+    """The stored fields of a `model.durable.ExecutionTable`, which explains them."""
 
     generation: int = 0
     checkpoints: list[Checkpoint] = []

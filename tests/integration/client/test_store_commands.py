@@ -8,14 +8,14 @@ import pytest
 from timeball.bench.harness.runner import run_timeball
 from timeball.client import Client, Cron, Unavailable, Worker, task
 from timeball.client.messages import NewStep, StoredPrefixes, UnusedValues
-from timeball.client.transport.flow import Call, encode
+from timeball.client.transport.flow import HttpCall, encode
 from timeball.cluster.config import DEVELOPMENT_STORE
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
 PREFIXES = encode(StoredPrefixes(["0" * 16]))
-FIND_UNUSED = Call("POST", "/v1/store/unused", UnusedValues, PREFIXES, writes=False, once=True)
+FIND_UNUSED = HttpCall("POST", "/v1/store/unused", UnusedValues, PREFIXES, writes=False, once=True)
 
 
 @task(sensitive=["secret"])

@@ -29,7 +29,7 @@ from timeball.client import (
 )
 from timeball.client.outbox import own_rows, relay
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import Table, now_ms
+from timeball.client.outbox.table import OutboxTable, now_ms
 from timeball.client.transport.scopes import PerProcess
 
 PROJECT = Path(__file__).with_name("project")
@@ -50,7 +50,7 @@ def pretend_to_relay(outbox, client):
     """Take the lease for a relay of the client's cluster, which never polls."""
     name = "idle" + relay.name_suffix(client.connection_settings)
     with closing(outbox.database.connect()) as link:
-        assert Table(link).take_lease(name, name)
+        assert OutboxTable(link).take_lease(name, name)
 
 
 def own_row_threads():
@@ -242,8 +242,8 @@ def test_row_is_kept_while_its_job_is_unfinished(database, client):
     outbox.relay()
     cancelled.cancel()
     with closing(outbox.database.connect()) as link:
-        Sender(Table(link), current_sync_client()).mark_ended(now_ms())
-        Table(link).prune(now_ms())
+        Sender(OutboxTable(link), current_sync_client()).mark_ended(now_ms())
+        OutboxTable(link).prune(now_ms())
     assert echo.job(waiting.id).state() == "scheduled"
     with pytest.raises(NotFound):
         echo.job(cancelled.id)
@@ -257,7 +257,7 @@ def test_tenants_share_an_outbox_and_one_whose_own_has_no_relay_is_reported(
         connection.execute("CREATE SCHEMA ann; CREATE SCHEMA bob")
         (own := Outbox(f"{database} options=-csearch_path=bob,public")).create_tables()
         with closing(shared.database.connect()) as link:
-            Table(link).take_lease("a", "a")
+            OutboxTable(link).take_lease("a", "a")
         for path in ("ann, public", "bob, public"):
             connection.execute(f"SET search_path = {path}")
             echo.using(connection).enqueue(path)

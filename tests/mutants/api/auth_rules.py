@@ -140,7 +140,7 @@ RULES = (
     Mutant(
         "auth-request-ids-collide",
         "Keys for different queues have separate request ids.",
-        f"{CALL}::Call.scoped",
+        f"{CALL}::ApiCall.scoped",
         "self.scope.request_id_prefix + ",
         "",
         COLLISIONS,

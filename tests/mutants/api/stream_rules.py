@@ -60,7 +60,7 @@ RULES = (
     Mutant(
         "stream-is-overtaken-by-a-checkpoint",
         "Items are stored before the checkpoint that follows them.",
-        "client/durable/table.py::Table.write",
+        "client/durable/table.py::CheckpointTable.write",
         "await self.streams.flush(blocking)",
         "pass",
         ORDER,

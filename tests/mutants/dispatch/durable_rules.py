@@ -79,7 +79,7 @@ RULES = (
     Mutant(
         "durable-restart-loses-messages",
         "A restart keeps the unread messages.",
-        f"{MODEL}::Table.clear",
+        f"{MODEL}::ExecutionTable.clear",
         "self.messages",
         "[]",
         ["test_restart_drops_checkpoints_and_keeps_messages_and_their_ids"],
@@ -87,7 +87,7 @@ RULES = (
     Mutant(
         "durable-replay-loses-messages",
         "The messages of dropped checkpoints return to the mailbox.",
-        f"{MODEL}::Table.drop",
+        f"{MODEL}::ExecutionTable.drop",
         "returned + self.messages",
         "self.messages",
         ["test_replay_from_a_checkpoint_returns_its_messages_and_cancels_its_children"],

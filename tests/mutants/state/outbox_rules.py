@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 APPLY = "cluster/state/apply/outbox.py"
 SEND = f"{APPLY}::send_row"
 SENDER = "client/outbox/sender.py::Sender"
-TABLE = "client/outbox/table.py::Table"
+TABLE = "client/outbox/table.py::OutboxTable"
 DIES = "test_row_is_created_once_although_its_relay_dies_and_none_follows_for_days"
 FROZEN = "test_frozen_relay_creates_nothing_after_the_cluster_has_forgotten_its_rows"
 WAITING_PUT = "test_delete_does_not_overtake_a_put_that_waits_for_room"

@@ -12,7 +12,7 @@ from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.state.apply import checkpoints, children, jobs
 from timeball.cluster.state.apply.durable import tables
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Checkpoint
@@ -62,14 +62,14 @@ def _any_token_writes() -> list[Patch]:
 
 
 def _restart_drops_the_mailbox() -> list[Patch]:
-    clear = Table.clear
+    clear = ExecutionTable.clear
 
-    def clear_all(self: Table) -> None:
+    def clear_all(self: ExecutionTable) -> None:
         for message in self.messages:
             self.remove_first_message(message.name)
         clear(self)
 
-    return [(Table, "clear", clear_all)]
+    return [(ExecutionTable, "clear", clear_all)]
 
 
 def _drop_loses_messages() -> list[Patch]:
@@ -86,14 +86,14 @@ def _drop_loses_messages() -> list[Patch]:
 
 
 def _newest_message_first() -> list[Patch]:
-    add = Table.add_message
+    add = ExecutionTable.add_message
 
-    def add_in_front(self: Table, message: Any) -> None:
+    def add_in_front(self: ExecutionTable, message: Any) -> None:
         add(self, message)
         of_name = self._mailbox[message.name]
         of_name.insert(0, of_name.pop())
 
-    return [(Table, "add_message", add_in_front)]
+    return [(ExecutionTable, "add_message", add_in_front)]
 
 
 def _deadlines_are_rounded() -> list[Patch]:
@@ -140,7 +140,7 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "delivery-lacks-a-checkpoint": _delivery_lacks_a_checkpoint,
     "any-token-writes-checkpoints": _any_token_writes,
     "restart-drops-the-mailbox": _restart_drops_the_mailbox,
-    "message-ids-are-ignored": lambda: [(Table, "has_message", lambda *_: False)],
+    "message-ids-are-ignored": lambda: [(ExecutionTable, "has_message", lambda *_: False)],
     "drop-loses-messages": _drop_loses_messages,
     "dropped-waits-stay": lambda: [(checkpoints, "drop", lambda *_: None)],
     "newest-message-first": _newest_message_first,

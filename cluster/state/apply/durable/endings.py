@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable.tables import settle
-from timeball.cluster.state.model.durable import Table, checkpoint_bytes
+from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable, feature_levels
@@ -65,7 +65,7 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
 
 
 def call_outcome(
-    level: int, table: Table, name: str, child: Execution, *, has_memory: bool
+    level: int, table: ExecutionTable, name: str, child: Execution, *, has_memory: bool
 ) -> Checkpoint:
     """Return a pending call as it is once its child has ended."""
     # The nominal time changes if the child is rescheduled.
@@ -113,7 +113,7 @@ def abandon(store: Store, job_ids: Iterable[int], scope: Scope) -> None:
             heappush(store.durable.abandoned, job_id)
 
 
-def skip_cleanups_of_children(store: Store, table: Table) -> None:
+def skip_cleanups_of_children(store: Store, table: ExecutionTable) -> None:
     """Mark the unfinished descendants in the store's scope for a forced cancellation."""
     may_cancel, parents = in_scope(store.scope), [table]
     while parents:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
 from timeball.cluster.state.apply.durable.tables import settle, table_of
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.api_keys import in_scope
@@ -51,7 +51,7 @@ def has_checkpoint(store: Store, execution: Execution, name: str) -> bool:
     return bool(dropped) and all(_may_change(store, table, one) for one in dropped)
 
 
-def _may_change(store: Store, table: Table, checkpoint: Checkpoint) -> bool:
+def _may_change(store: Store, table: ExecutionTable, checkpoint: Checkpoint) -> bool:
     if not store.scope or checkpoint.child is None:
         return True
     job = store.jobs.get(checkpoint.child[0])

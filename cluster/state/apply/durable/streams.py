@@ -14,7 +14,7 @@ from typing import Final
 
 from timeball.cluster.state.apply.durable import overdraft, room
 from timeball.cluster.state.apply.durable.tables import table_of, warn
-from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.streams import STREAM_BYTES, Streams, chunk_bytes
 from timeball.cluster.state.schema.durable import WriteStatus
@@ -30,7 +30,7 @@ _FULL: Final = (
 
 def append(store: Store, execution: Execution, batch: Append) -> Written:
     """Apply an append of the open lease. After `NO_ROOM`, the caller must release that lease."""
-    table = execution.table or Table()
+    table = execution.table or ExecutionTable()
     streams = table.streams or Streams()
     token, sequence = streams.last_append
     expected = sequence + 1 if token == execution.token else 1
@@ -60,7 +60,7 @@ def _added_bytes(streams: Streams, batch: Append) -> int:
     return STREAM_BYTES * len(new_names) + sum(map(chunk_bytes, batch.items))
 
 
-def _fits(store: Store, table: Table, streams: Streams, batch: Append) -> bool:
+def _fits(store: Store, table: ExecutionTable, streams: Streams, batch: Append) -> bool:
     size, stored = _added_bytes(streams, batch), sum(x.length for x in streams.by_name.values())
     return (
         len({one.stream for one in batch.items}.union(streams.by_name)) <= MAX_STREAMS

@@ -12,7 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
-from timeball.cluster.state.model.durable import TABLE_BYTES, Table, warning_bytes
+from timeball.cluster.state.model.durable import TABLE_BYTES, ExecutionTable, warning_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -24,11 +24,11 @@ from timeball.cluster.state.store import Store
 _FAILURES = (CheckpointStatus.FAILED, CheckpointStatus.TIMED_OUT)
 
 
-def table_of(store: Store, execution: Execution) -> Table:
+def table_of(store: Store, execution: Execution) -> ExecutionTable:
     """Return an unfinished execution's table, creating it if necessary."""
     table = execution.table
     if table is None:
-        table = execution.table = Table()
+        table = execution.table = ExecutionTable()
         store.recharge(execution)
     return table
 

@@ -14,7 +14,7 @@ import psycopg
 
 from timeball.client import App, Outbox
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import Table
+from timeball.client.outbox.table import OutboxTable
 
 FAULT_RATE = float(os.environ.get("FAULT_RATE", "0"))
 
@@ -37,7 +37,7 @@ def with_fault(method, number):
 
 
 if FAULT_RATE:
-    Table.mark_sent = with_fault(Table.mark_sent, signal.SIGKILL)
+    OutboxTable.mark_sent = with_fault(OutboxTable.mark_sent, signal.SIGKILL)
 if FAULT_RATE and __name__ != "__main__":  # the test would wait for a frozen submitter
     Sender._send = with_fault(Sender._send, signal.SIGSTOP)
 

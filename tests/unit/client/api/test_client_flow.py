@@ -12,7 +12,7 @@ from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, Jo
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, FailureKind, Nodes
 from timeball.client.transport.flow import (
-    Call,
+    HttpCall,
     NoReply,
     Parts,
     Pause,
@@ -24,8 +24,8 @@ from timeball.client.transport.flow import (
     in_batches,
 )
 
-CREATE = Call("POST", "/v1/jobs", JobCancelled, b"body", request_id="r1")
-READ = Call("GET", "/v1/jobs/1", JobView, writes=False)
+CREATE = HttpCall("POST", "/v1/jobs", JobCancelled, b"body", request_id="r1")
+READ = HttpCall("GET", "/v1/jobs/1", JobView, writes=False)
 DONE = Reply(
     200, "application/msgpack", msgspec.msgpack.encode({"job_id": "1", "status": "cancelled"})
 )
@@ -153,7 +153,7 @@ def test_hanging_node_uses_at_most_half_of_the_deadline() -> None:
 
 
 def test_long_poll_wait_is_added_to_the_timeout() -> None:
-    poll = Call("POST", "/v1/claims", JobCancelled, b"", wait_ms=4_000)
+    poll = HttpCall("POST", "/v1/claims", JobCancelled, b"", wait_ms=4_000)
     drive = Drive(poll, SILENT, DONE, timeout_ms=1_000)
     assert [send.timeout_ms for send in drive.sent] == [4_500, 500]
 
@@ -230,7 +230,7 @@ def test_lagging_node_is_skipped_for_another_without_a_pause() -> None:
         Drive(READ, behind, timeout_ms=50)
 
 
-UPDATE = Call("PATCH", "/v1/jobs/1", JobCancelled, b"body", if_version=7)
+UPDATE = HttpCall("PATCH", "/v1/jobs/1", JobCancelled, b"body", if_version=7)
 OTHER_VERSION = problem("precondition-failed", 412, detail="the job is at version 8")
 
 

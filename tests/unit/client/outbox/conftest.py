@@ -7,14 +7,14 @@ import pytest
 
 from timeball.client import App, Outbox
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import Table
+from timeball.client.outbox.table import OutboxTable
 from timeball.client.testing import SyncVirtualCluster
 
 
 class Shop:
     def __init__(self, cluster, connection, outbox, link):
         self.cluster, self.client = cluster, cluster.client()
-        self.connection, self.outbox, self.table = connection, outbox, Table(link)
+        self.connection, self.outbox, self.table = connection, outbox, OutboxTable(link)
         self.app = App("shop", queue="mail", outbox=outbox)
 
         @self.app.task
