@@ -38,7 +38,6 @@ _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
-_EARLY = (asyncio.FIRST_COMPLETED, asyncio.FIRST_EXCEPTION)
 _ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
 
 
@@ -154,6 +153,13 @@ def is_alone(branch: object) -> bool:
     return all(each.done() for each in FAMILIES.get(branch, ()))
 
 
+def family_of(roots: Collection[Task]) -> Iterator[Task]:
+    """Yield these handlers' own tasks, and all that they have started."""
+    for root in roots:
+        yield root
+        yield from list(FAMILIES.get(root, ()))
+
+
 def lineage(task: Task | None) -> Iterator[Task]:
     """Yield a task, the task that started it, and so on."""
     while task is not None:
@@ -204,21 +210,13 @@ def encloses(timer: Timer, task: Task) -> bool:
 # --- joins -----------------------------------------------------------------------------------
 
 
-def race_around(task: Task) -> str:
-    """Name the function of asyncio that goes on with whichever task ends first; "" if none."""
-    for each in lineage(task):
-        for callback in (one for future in _dependents(each) for one in _callbacks(future)):
-            if getattr(callback, "__module__", "") == "asyncio.tasks":
-                for held in _held_by(callback):
-                    if isinstance(held, asyncio.Queue):
-                        return "asyncio.as_completed"
-                    if type(held) is str and held in _EARLY:
-                        return "asyncio.wait"
-    return ""
+def is_working(
+    tasks: Collection[Task], parked: Collection[Future], passive: Collection[Task] = ()
+) -> bool:
+    """Whether any of these tasks, or a task that they wait for, needs more than `parked`.
 
-
-def is_working(tasks: Collection[Task], parked: Collection[Future]) -> bool:
-    """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
+    A task in `passive` rests whatever it waits for.
+    """
     joined = functools.cache(lambda: _joins(tasks))
     pending: list[Future] = list(tasks)
     seen: set[Future] = set()
@@ -236,6 +234,8 @@ def is_working(tasks: Collection[Task], parked: Collection[Future]) -> bool:
             pending += members
         elif (waiter := _waiter_of(future)) is None or waiter.done():
             return True
+        elif future in passive:
+            resting.append(future)
         elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
             wanted.add(id(lock))
             if any(timer.is_live for timer in TIMERS.get(future, ())):

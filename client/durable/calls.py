@@ -68,6 +68,8 @@ class DurableCall:
 
     def __init__(self, given_name: str) -> None:
         self.given_name = given_name
+        self.scoped_name = given_name
+        """With the prefix of its scope, which the run adds before it numbers the name."""
 
     async def create(self, blocking: bool) -> Fields:  # noqa: ARG002
         """Return what to write if the checkpoint does not exist."""

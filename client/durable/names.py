@@ -59,13 +59,14 @@ class Names:
         self, call: DurableCall, branch: object, has_stored_end: Callable[[str], bool]
     ) -> str:
         """Return "poll", "poll#2" and so on. `branch` is the caller's asyncio task or thread."""
-        name = call.given_name
+        name = call.scoped_name
         if (use := self._uses.get(name)) is None:
             use = self._uses[name] = _Use(branch)
         elif not is_ordered(use.branch, use.tick, branch):
             raise CheckpointError(
                 f"the name {name!r} is used in concurrent branches, whose values a replay could "
-                f'swap; give each branch its own names, such as f"{name} {{item}}"'
+                f'swap; give each branch its own names, such as f"{name} {{item}}", '
+                "or its own `with run.scope(…):`"
             )
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
             if not has_stored_end(use.unfinished.name):
@@ -78,7 +79,7 @@ class Names:
 
     def note_unfinished(self, call: DurableCall) -> None:
         """Record that a call has raised, or was cancelled, before it had an outcome."""
-        if (use := self._uses.get(call.given_name)) is not None:
+        if (use := self._uses.get(call.scoped_name)) is not None:
             use.unfinished = call
 
 
@@ -90,8 +91,8 @@ def _repeated(call: DurableCall) -> Exception:
     )
 
 
-def _repeats_marker(given_name: str) -> str:
-    return f"$repeats-{digest_of(given_name)}"
+def _repeats_marker(name: str) -> str:
+    return f"$repeats-{digest_of(name)}"
 
 
 def tried_marker(name: str) -> str:
@@ -114,14 +115,14 @@ class Changes:
     def note_call(self, call: DurableCall) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
         self._unreached.pop(call.name, None)
-        if self._different and (first := self._different.get(call.given_name)) is not None:
+        if self._different and (first := self._different.get(call.scoped_name)) is not None:
             raise _shifted(first)
         if not call.call_hash:
             return
         table = self._table.stored
         if _differs(call, table.get(call.name)):
             self._refuse_if_repeated(call)
-            self._different[call.given_name] = call
+            self._different[call.scoped_name] = call
             self._warn(call, "was stored for", "the stored outcome is used")
         elif call.kind == "value":
             self._note_repeat(call)
@@ -132,13 +133,13 @@ class Changes:
 
     def _note_repeat(self, call: DurableCall) -> None:
         """A replay may have lost the first item, whose name would then look as if used once."""
-        given = call.given_name
+        given = call.scoped_name
         is_other = self._first_hashes.setdefault(given, call.call_hash) != call.call_hash
         if is_other and call.name == f"{given}#2" and call.name not in self._table.stored:
             self._table.add_value_fact(_repeats_marker(given), given)
 
     def _refuse_if_repeated(self, call: DurableCall) -> None:
-        given, table = call.given_name, self._table.stored
+        given, table = call.scoped_name, self._table.stored
         if call.name != given or f"{given}#2" in table or _repeats_marker(given) in table:
             raise _shifted(call)
 

@@ -14,7 +14,7 @@ import logging
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -82,6 +82,7 @@ class DurableRun:
         self.execution_id = context.execution_id
         self._interruptions = Interruptions(context, self._table)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)
+        self._scopes = self._waits.scopes
         self._waits.before_suspending = self._queue_last_facts
         self._waits.on_suspending = self._warn_of_unreached
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
@@ -111,6 +112,7 @@ class DurableRun:
         method = "checkpoint" if kind == "value" else kind
         self.refuse_in_checkpoint(f"{method} {name!r}")
         call = CALLS[kind](name, *args)
+        call.scoped_name = self._scopes.qualify(name)
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
         call.call_hash = 0 if UNCHECKED.get() else call.hash()
@@ -156,6 +158,10 @@ class DurableRun:
             return self._first(calls, blocking)
 
         return Awaited(start, partial(self._forgotten, names[0]))
+
+    def scope(self, name: str, is_passive: bool) -> AbstractContextManager[None]:
+        """Return the context manager of a scope."""
+        return self._scopes.enter(name, is_passive)
 
     def _check_form(self, method: str, blocking: bool) -> None:
         loop = current_loop()
@@ -505,7 +511,7 @@ class DurableRun:
         try:
             if task is not None:
                 await asyncio.sleep(0)  # a cancellation that is due comes before the effect
-                self._waits.add_branch(call, task)
+                self._waits.add_branch(task)
             await self._raised.store(self._store_error, self._mark_error, blocking)
             self._queue_interruptions(branch)
             if task is not None and call.kind != "value":

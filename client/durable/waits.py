@@ -28,12 +28,12 @@ from timeball.client.durable import branches
 from timeball.client.durable.branches import Timer
 from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.decision import Decision
-from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions
+from timeball.client.durable.scopes import Scopes
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
-from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.handlers.durable_methods import Scope, Suspended
 from timeball.client.handlers.exits import is_observed
 from timeball.client.messages import Checkpoint, Suspension
 
@@ -59,6 +59,7 @@ _WARN_S = 60.0
 class _Parked(NamedTuple):
     names: Sequence[str]
     task: asyncio.Task[Any]
+    scope: Scope | None
     is_held: bool = False
     turn_ms: int = 0
     """When the stored outcome that waits for its turn has ended."""
@@ -79,6 +80,7 @@ class Waits:
         """Called when the branches are at rest, to queue facts."""
         self.on_suspending: Callable[[], None] = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
+        self.scopes = Scopes()
         self._interruptions = interruptions
         self._writer = writer
         self._context = context
@@ -134,21 +136,10 @@ class Waits:
             if not future.done():
                 post(future.get_loop(), _resolve, future)
 
-    def add_branch(self, call: DurableCall, task: asyncio.Task[Any]) -> None:
-        """Note a task whose call is not simply replayed. Fail if it is in a race."""
+    def add_branch(self, task: asyncio.Task[Any]) -> None:
+        """Note a task whose call is not simply replayed."""
         self._branches.add(task)
-        self._fail_if_raced(task, call.name)
         self._decision.raise_if_stopped(False)
-
-    def _fail_if_raced(self, task: asyncio.Task[Any], name: str) -> None:
-        if race := branches.race_around(task):
-            self._decision.record(
-                CheckpointError(
-                    f"the durable call {name!r} is inside {race}, and a replay could pick another "
-                    "winner. To wait for the first of several messages, children or sleeps, use "
-                    "`await run.first(…)`. To wait for all, use gather or TaskGroup"
-                )
-            )
 
     async def store_facts(self, name: str, blocking: bool) -> None:
         """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
@@ -238,7 +229,7 @@ class Waits:
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = _Parked(names, task, **how)
+        self._parked[woken] = _Parked(names, task, self.scopes.current, **how)
         self._watch_soon(loop)
         try:
             await woken
@@ -385,7 +376,12 @@ class Waits:
             live = [each for each in getattr(loop, "_scheduled", ()) if not each.cancelled()]
             if len(live) > len(self._parked):
                 return True
-        return branches.is_working(roots | self._branches, self._parked)
+        waiting = (each.scope for each in self._parked.values())
+        passive, nested = self.scopes.divide(branches.family_of(roots), waiting)
+        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
+        if len(tasks) < len(nested):  # a thread
+            return True
+        return branches.is_working(roots | self._branches | tasks | passive, self._parked, passive)
 
     def _is_working_within(self, timer: Timer) -> bool:
         enclosed = {task for task in self._branches if branches.encloses(timer, task)}
@@ -412,10 +408,6 @@ class Waits:
                 _resolve(future)
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
-        for parked in self._parked.values():  # a race may have begun after its calls did
-            self._fail_if_raced(parked.task, parked.names[0])
-        if self._decision.error is not None:
-            return
         deadlines = self._interruptions.queue_deadlines(timers)
         self.before_suspending()
         if self._table.collect_facts() and not self._table.is_refused:

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
@@ -26,6 +27,18 @@ UNCHECKED: ContextVar[bool] = ContextVar("timeball_unchecked", default=False)
 """Whether calls are made without a hash."""
 COLLECTING: ContextVar[bool] = ContextVar("timeball_collecting", default=False)
 """Whether a plain function is making the async calls that it passes to `first`."""
+SCOPE: ContextVar[Scope | None] = ContextVar("timeball_scope", default=None)
+"""The innermost `run.scope`."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scope:
+    """One `with run.scope(…)` block. `path` has the names of the outer ones too."""
+
+    owner: object
+    outer: Scope | None
+    path: str
+    is_passive: bool
 
 
 class Suspended(BaseException):
@@ -73,6 +86,7 @@ class Durable(Protocol):
     def suspension(self) -> Suspension | None: ...
     def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
+    def scope(self, name: str, is_passive: bool) -> AbstractContextManager[None]: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
     def key_of(self, name: str) -> str: ...
@@ -211,6 +225,20 @@ class DurableMethods:
                 too old for streams.
         """
         self.start_durable().write(stream, value, value_type)
+
+    def scope(self, name: str, /, *, passive: bool = False) -> AbstractContextManager[None]:
+        """In a `with` block, the names of calls start with `name`: "order 7/charge".
+
+        A function with constant names can then run twice at once. The scope also covers the asyncio
+        tasks that start in the block. The names of messages and streams do not change.
+
+        Args:
+            name: Any text. A path that is too long is shortened, and stays unique.
+            passive: Declares that the block and its tasks only wait for the durable calls and the
+                scopes that are nested in it. The job can then suspend although a library's helper
+                tasks are alive. Give each branch that does work of its own an ordinary scope.
+        """
+        return self.start_durable().scope(name, passive)
 
     def unchecked(self) -> AbstractContextManager[None]:
         """In a `with` block, calls get their stored outcome even if their arguments differ."""

@@ -15,13 +15,14 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from timeball.client.handlers.context import CURRENT
+from timeball.client.handlers.durable_methods import SCOPE, Scope
 
 TICKS = count()
 """Orders the timers, the tasks and the durable calls of handlers."""
 
 
 class Origin(NamedTuple):
-    """The handler's own task, the task that started this one, and the value of `TICKS` then.
+    """The handler's own task, the task that started this one, and `TICKS` and `SCOPE` then.
 
     The references are weak because those tasks can reach this one, which is the key in `ORIGINS`.
     """
@@ -29,6 +30,7 @@ class Origin(NamedTuple):
     root: ref[asyncio.Task[Any]]
     parent: ref[asyncio.Task[Any]]
     tick: int
+    scope: Scope | None
 
 
 ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
@@ -67,7 +69,9 @@ class _TaskFactory:
         if parent is not None:
             origin = ORIGINS.get(parent)
             root = ref(parent) if origin is None else origin.root
-            ORIGINS[task] = Origin(root, ref(parent), tick)
+            context = options.get("context")
+            scope = SCOPE.get() if context is None else context.get(SCOPE)
+            ORIGINS[task] = Origin(root, ref(parent), tick, scope)
             if (family := FAMILIES.get(first := root() or parent)) is None:
                 family = FAMILIES[first] = WeakSet()
             family.add(task)

@@ -219,23 +219,6 @@ async def too_large(run):
     await run.checkpoint("text", str, "x" * 1_100_000)
 
 
-async def first_completed(run):
-    calls = run.checkpoint("a", echo, 1), run.checkpoint("b", echo, 2)
-    done, _ = await asyncio.wait(map(asyncio.create_task, calls), return_when="FIRST_COMPLETED")
-    return done.pop().result()
-
-
-async def late_race(run):
-    waits = [asyncio.create_task(run.receive(name)) for name in "ab"]
-    await run.checkpoint("first", asyncio.sleep, 1)
-    await asyncio.wait(waits, return_when="FIRST_COMPLETED")
-
-
-async def as_completed(run):
-    for each in asyncio.as_completed([run.sleep("a", HOUR), run.sleep("b", HOUR)]):
-        await each
-
-
 async def first_of_a_checkpoint(run):
     await run.first(run.checkpoint("a", echo, 1), run.sleep("b", HOUR))
 
@@ -262,9 +245,6 @@ async def restart_after_follow_up(run):
         (async_form, "write run.sync.sleep"),
         (unannotated, "this Point would arrive as dict"),
         (too_large, "set TIMEBALL_STORE"),
-        (first_completed, "is inside asyncio.wait,"),
-        (late_race, "use `await run.first(…)`"),
-        (as_completed, "is inside asyncio.as_completed"),
         (first_of_a_checkpoint, "first takes one or more calls of receive"),
         (forgotten_first, "'a' was never awaited"),
         (restart_after_follow_up, "would drop follow-ups"),

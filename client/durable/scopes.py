@@ -1,0 +1,93 @@
+"""`run.scope`: prefixes the names of durable calls, and declares which tasks only wait.
+
+The scope of a call is a context variable. The scope of a task is the innermost one that the task
+has entered, and else the one in which it was started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+
+from timeball.client.durable.branches import Task, current_branch
+from timeball.client.durable.names import MAX_NAME
+from timeball.client.handlers.durable_methods import SCOPE, Scope
+from timeball.client.handlers.exits import ORIGINS
+from timeball.client.transport.scopes import current_loop
+
+_DIGEST_CHARS = 24
+_KEPT_CHARS = (MAX_NAME - _DIGEST_CHARS - 2) // 2
+
+
+class Scopes:
+    """The open scopes of one lease. Any thread may enter one."""
+
+    def __init__(self) -> None:
+        self._open: dict[Scope, object] = {}
+        """Oldest first, with the asyncio task or the thread that has entered each."""
+
+    @property
+    def current(self) -> Scope | None:
+        """The scope of the caller. A job that runs inline does not inherit that of another."""
+        scope = SCOPE.get()
+        return scope if scope is not None and scope.owner is self else None
+
+    @contextmanager
+    def enter(self, name: str, is_passive: bool) -> Iterator[None]:
+        """Open a scope inside the current one."""
+        if not isinstance(name, str):
+            raise TypeError(f"the first argument of scope is its name, got {name!r:.80}")
+        if not name:
+            raise ValueError("the name of a scope must not be empty")
+        scope = Scope(self, self.current, self.qualify(name), is_passive)
+        self._open[scope] = current_branch(current_loop() is None)
+        outer = SCOPE.set(scope)
+        try:
+            yield
+        finally:
+            del self._open[scope]
+            with suppress(ValueError):  # an abandoned generator is closed in another context
+                SCOPE.reset(outer)
+
+    def qualify(self, name: str) -> str:
+        """Return "scope/name", or a valid name that stands for it if that is none."""
+        path = str.__str__(name) if (scope := self.current) is None else f"{scope.path}/{name}"
+        valid = path.encode(errors="replace").decode()
+        if valid == path and len(path) <= MAX_NAME and path[0] != "$":
+            return path
+        digest = hashlib.sha256(path.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARS]
+        start, end = valid[:_KEPT_CHARS].lstrip("$"), valid[_KEPT_CHARS:][-_KEPT_CHARS:]
+        return f"{start}~{digest}~{end}"
+
+    def divide(
+        self, tasks: Iterable[Task], waiting: Iterable[Scope | None]
+    ) -> tuple[set[Task], set[object]]:
+        """Return the tasks that are declared to only wait, and the branches that they wait for.
+
+        `waiting` has the scopes of the calls that wait. A passive scope without such a call has
+        nothing to wait for, so its declaration does not count.
+        """
+        around = {x for scope in set(waiting) for x in _outwards(scope) if x.is_passive}
+        if not around:
+            return set(), set()
+        entered = {branch: scope for scope, branch in list(self._open.items())}
+        passive = {task for task in tasks if (entered.get(task) or _started_in(task)) in around}
+        nested = {
+            branch
+            for branch, scope in entered.items()
+            if scope not in around and not around.isdisjoint(_outwards(scope))
+        }
+        return passive, nested
+
+
+def _outwards(scope: Scope | None) -> Iterator[Scope]:
+    while scope is not None:
+        yield scope
+        scope = scope.outer
+
+
+def _started_in(task: asyncio.Task[object]) -> Scope | None:
+    origin = ORIGINS.get(task)
+    return None if origin is None else origin.scope
