@@ -30,7 +30,7 @@ class Origin(NamedTuple):
     root: ref[asyncio.Task[Any]]
     parent: ref[asyncio.Task[Any]]
     tick: int
-    scope: Scope | None
+    scope: Scope | None = None
 
 
 ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
