@@ -8,8 +8,10 @@ from __future__ import annotations
 import functools
 import os
 import re
+import shutil
 import subprocess
 import sys
+from importlib.machinery import EXTENSION_SUFFIXES
 from itertools import permutations
 from pathlib import Path
 
@@ -17,11 +19,17 @@ import pytest
 
 from support.sim.command import main
 from support.sim.faults import LEAP, UPGRADE
+from support.sim.host import simulated_host
 from support.sim.limits import DEFAULTS
+from support.sim.loop import SimLoop
 from support.sim.plans import FEATURES, draw_features, plan
 from support.sim.run import simulate
 from support.sim.shrink import shrink
+from timeball.client.handlers.outcomes import backtrace_of
+from timeball.cluster.monitoring import build_info
+from timeball.cluster.state import store
 
+ROOT = Path(__file__).parents[2]
 RUN = Path(__file__).with_name("simulate.py")
 WITH_ALL = next(seed for seed in range(100) if draw_features(seed) == {*FEATURES})
 
@@ -120,25 +128,37 @@ def test_writes_whose_responses_are_lost_take_effect_once():
     assert run.leaderships > 1
 
 
-def test_same_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path):
-    def run(hash_seed: str) -> tuple[str, str]:
-        result = subprocess.run(
-            [
-                sys.executable,
-                str(RUN),
-                "--seed",
-                str(WITH_ALL),
-                "--traces",
-                str(tmp_path / hash_seed),
-            ],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-        return result.stdout, (tmp_path / hash_seed / f"seed-{WITH_ALL}.trace").read_text()
+def test_same_seed_gives_the_same_trace_in_any_checkout(
+    tmp_path: Path,
+):
+    """This process may have the compiled core. The other has sources under a longer path."""
+    checkout = tmp_path / ("elsewhere" * 8)
+    for package in ("support", "mutants"):
+        shutil.copytree(ROOT / "tests" / package, checkout / package)
+    shutil.copytree(ROOT / "client/toplevel", checkout / "timeball")
+    compiled = shutil.ignore_patterns(*(f"*{suffix}" for suffix in EXTENSION_SUFFIXES))
+    for layer in ("client", "wheel", "cluster", "bench"):
+        shutil.copytree(ROOT / layer, checkout / "timeball" / layer, ignore=compiled)
+    subprocess.run(
+        [sys.executable, "-P", RUN, "--seed", str(WITH_ALL), "--traces", tmp_path],
+        env={**os.environ, "PYTHONPATH": str(checkout), "PYTHONHASHSEED": "random"},
+        cwd=checkout,
+        capture_output=True,
+        check=True,
+    )
+    there = (tmp_path / f"seed-{WITH_ALL}.trace").read_text()
+    assert there.splitlines() == simulate(plan(WITH_ALL)).trace.splitlines()
 
-    assert run("1") == run("2")
+
+def test_name_of_the_core_and_paths_in_tracebacks_do_not_reach_a_run(monkeypatch):
+    def seen(core_file, directory):
+        monkeypatch.setattr(store, "__file__", core_file)
+        with simulated_host(SimLoop(), 0):
+            with pytest.raises(ZeroDivisionError) as raised:
+                eval(compile("1 / 0", f"{directory}/tasks.py", "eval"))
+            return build_info.core(), backtrace_of(raised.value)
+
+    assert seen("store.py", "/short") == seen("store.so", "/a/much/longer/path")
 
 
 def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):

@@ -34,6 +34,8 @@ class Process:
         self.alive = True
         self._loop = loop
         self._holds = 0
+        self._stopped_at_s = 0.0
+        self._stopped_for_s = 0.0
         self._held: deque[SimHandle] = deque()
         self._rest: list[SimHandle] = []
         """The remaining steps of the stalled callback."""
@@ -42,6 +44,11 @@ class Process:
     @property
     def stopped(self) -> bool:
         return self._holds > 0
+
+    @property
+    def running_s(self) -> float:
+        """A clock that stands still while the process is stopped."""
+        return (self._stopped_at_s if self._holds else self._loop.time()) - self._stopped_for_s
 
     def kill(self) -> None:
         """Kill the process. Its objects are kept alive, so that no destructor runs."""
@@ -56,12 +63,15 @@ class Process:
 
     def stop(self) -> None:
         """Like SIGSTOP. Stops add up."""
+        if not self._holds:
+            self._stopped_at_s = self._loop.time()
         self._holds += 1
 
     def resume(self) -> None:
         """Undo one stop, and run the delayed callbacks in order."""
         self._holds -= 1
         if not self._holds and self.alive:
+            self._stopped_for_s += self._loop.time() - self._stopped_at_s
             self._loop.run_held(self._held)
 
     def end_turn(self) -> None:

@@ -42,6 +42,7 @@ from support.sim.clients.workflows import (
     check_at_rest,
 )
 from support.sim.faults import CHANGES, CLOCK_JUMP, LEAP, LEAP_MS, MAX_SKEW_MS, UPGRADE, node_names
+from support.sim.host import simulated_host
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
@@ -559,5 +560,6 @@ def simulate(plan: Plan) -> Outcome:
 
 def _run(run: Simulation) -> Outcome:
     workers = run.tasks.patches() if run.plan.real_worker else contextlib.nullcontext()
-    with workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
+    host = simulated_host(run.loop, run.plan.seed)
+    with host, workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
         return run.run()

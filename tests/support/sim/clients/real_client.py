@@ -1,27 +1,22 @@
-"""The real `Client` on the simulated network, and what keeps a real `Worker` deterministic."""
+"""The real `Client` on the simulated network, with a check of its deadlines."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
-from collections.abc import Iterator, Sequence
-from types import SimpleNamespace
+from collections.abc import Sequence
 from typing import Any
-from unittest import mock
 
+from support.sim.checks.deadlines import Deadlines
 from support.sim.clients.base import Environment
 from support.sim.http import Lost, Refused, Stream, node_at, render_request
-from support.sim.loop import Process, SimLoop
+from support.sim.loop import Process
 from timeball.client import Client
 from timeball.client.api.base import Surroundings
-from timeball.client.handlers import outcomes
-from timeball.client.transport import scopes
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
 from timeball.client.transport.http import drive
 from timeball.client.transport.sse import SILENCE_MS
-from timeball.client.worker import registration
 
 
 def real_client(
@@ -33,13 +28,15 @@ def real_client(
     **options: Any,
 ) -> Client:
     """Return a client that runs in `process`, at this place of the network."""
-    return Client(
+    client = Client(
         rng.sample(urls, len(urls)),
         rng=random.Random(rng.random()),
         transport=_Transport(around, place, process),
         surroundings=Surroundings(around.true_ms),
         **options,
     )
+    Deadlines(around.loop, process, around.violated, around.history.counts).watch(client)
+    return client
 
 
 class _Transport:
@@ -116,14 +113,3 @@ class _Body:
 
     async def close(self) -> None:
         self._stream.web.close(self._process, self._stream)
-
-
-@contextlib.contextmanager
-def deterministic_workers(loop: SimLoop) -> Iterator[None]:
-    """Keep the real clock, the host's name and file paths out of workers."""
-    with (
-        mock.patch.object(scopes, "time", SimpleNamespace(monotonic=loop.time)),
-        mock.patch.object(registration, "socket", SimpleNamespace(gethostname=lambda: "simulated")),
-        mock.patch.object(outcomes, "backtrace_of", return_value="a simulated backtrace"),
-    ):
-        yield

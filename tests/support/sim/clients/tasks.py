@@ -16,7 +16,7 @@ from support.sim.checks.streams import STREAM, StreamChecker, is_streaming
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
-from support.sim.clients.real_client import deterministic_workers, real_client
+from support.sim.clients.real_client import real_client
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from support.sim.plans import Plan
@@ -78,8 +78,7 @@ class TaskWorkload:
     @contextlib.contextmanager
     def patches(self) -> Iterator[None]:
         """As in the product, half of the overdraft holds the largest table."""
-        scaled = mock.patch.object(overdraft, "OVERDRAFT_BYTES", self._overdraft_bytes)
-        with deterministic_workers(self.around.loop), scaled:
+        with mock.patch.object(overdraft, "OVERDRAFT_BYTES", self._overdraft_bytes):
             yield
 
     def start(self) -> list[TaskWorkload | WorkerHost]:

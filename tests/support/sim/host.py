@@ -1,0 +1,46 @@
+"""Keeps the host and the checkout out of a run.
+
+The length of a message decides when it arrives. So one more character in a path, a version or the
+name of the core would give a seed another trace.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import socket
+import traceback
+import uuid
+from collections.abc import Iterator
+from pathlib import PurePath
+from types import SimpleNamespace
+from unittest import mock
+
+from support.sim.loop import SimLoop
+from timeball.client.transport import scopes
+from timeball.client.worker import registration
+from timeball.cluster.monitoring import build_info
+
+_NAME = "simulated"
+_VERSION = "1.0.0"
+
+
+@contextlib.contextmanager
+def simulated_host(loop: SimLoop, seed: int) -> Iterator[None]:
+    """Replace all that the product learns from its host or its installation."""
+    rng = random.Random(f"{seed}/host")
+    with (
+        mock.patch.multiple(
+            build_info, core=lambda: _NAME, allocator=lambda: _NAME, version=lambda: _VERSION
+        ),
+        mock.patch.object(registration, "_client_version", return_value=_VERSION),
+        mock.patch.object(socket, "gethostname", return_value=_NAME),
+        mock.patch.object(uuid, "uuid4", side_effect=lambda: uuid.UUID(int=rng.getrandbits(128))),
+        mock.patch.object(scopes, "time", SimpleNamespace(monotonic=loop.time)),
+        mock.patch.object(traceback.StackSummary, "format_frame_summary", _format_frame),
+    ):
+        yield
+
+
+def _format_frame(_stack: object, frame: traceback.FrameSummary, **_: object) -> str:
+    return f'  File "{PurePath(frame.filename).name}", line 1, in {frame.name}\n'
