@@ -59,7 +59,6 @@ demo: $(SERVER) $(EVERYDAY_CORE)
 
 # A wheel with the compiled core, in dist/.
 wheel: $(TOOLS)
-	rm -rf build/lib.* build/bdist.*
 	TIMEBALL_COMPILE=1 $(BIN)/python -m build --wheel --no-isolation -C--quiet=
 
 # Compiles the core in this checkout, so that .venv/bin/timeball runs it.

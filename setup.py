@@ -21,6 +21,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 from setuptools.command.editable_wheel import editable_wheel
 
@@ -67,11 +68,29 @@ def packages() -> list[str]:
 
 
 def link_package() -> None:
-    """Create the links in `TYPES`."""
+    """Create the links in `TYPES`, and delete those to files that no longer exist."""
     TYPES.mkdir(parents=True, exist_ok=True)
+    for link in TYPES.iterdir():
+        if not link.exists():
+            link.unlink(missing_ok=True)
     for source in (*map(Path, LAYERS), *TOP_LEVEL.glob("*.*")):
         with suppress(FileExistsError):
             (TYPES / source.name).symlink_to("../../.." / source)
+
+
+class CleanWheel(bdist_wheel):
+    """A wheel without the files of earlier builds in this directory.
+
+    setuptools packs whatever its staging directories hold, and only ever adds to them. A package
+    of an earlier version would hide the module that has replaced it.
+    """
+
+    def run(self) -> None:
+        staged = Path(self.get_finalized_command("build").build_lib, "timeball")
+        for directory in (staged, self.bdist_dir):
+            with suppress(FileNotFoundError):
+                shutil.rmtree(directory)
+        super().run()
 
 
 class LinkedInstall(editable_wheel):
@@ -242,13 +261,14 @@ class BuildCore(build_ext):
 def main() -> None:
     """Run setuptools."""
     wanted = os.environ.get("TIMEBALL_COMPILE") or "0"
+    commands = {"bdist_wheel": CleanWheel, "editable_wheel": LinkedInstall}
     if wanted == "0":
-        setup(packages=packages(), cmdclass={"editable_wheel": LinkedInstall})
+        setup(packages=packages(), cmdclass=commands)
     elif wanted == "1":
         setup(
             packages=packages(),
             ext_modules=[Extension(GROUP, sources=[])],  # replaced by `BuildCore.run`
-            cmdclass={"build_ext": BuildCore, "editable_wheel": LinkedInstall},
+            cmdclass={**commands, "build_ext": BuildCore},
             setup_requires=[] if find_spec("mypyc") else COMPILE_REQUIRES,
         )
     else:

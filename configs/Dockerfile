@@ -17,7 +17,7 @@ ENV TIMEBALL_COMPILE=1 \
     PIP_CONSTRAINT=/src/constraints.txt \
     PIP_BUILD_CONSTRAINT=/src/constraints.txt
 RUN python -m venv /opt/timeball \
-    && /opt/timeball/bin/pip install --no-cache-dir ".[server]"
+    && /opt/timeball/bin/pip install --no-cache-dir ".[server,store]"
 
 FROM python:3.14-slim-bookworm
 COPY --from=build /opt/timeball /opt/timeball

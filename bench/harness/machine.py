@@ -69,7 +69,7 @@ def read_processors() -> Processors | None:
 def describe(speed: dict[str, Any]) -> dict[str, Any]:
     """Versions and machine, for the report."""
     return {
-        "versions": {**versions(), "hdrhistogram": version("hdrhistogram")},
+        "versions": versions(),
         "machine": {**machine(), **speed, "load_after": round(os.getloadavg()[0], 2)},
     }
 

@@ -9,7 +9,6 @@ from statistics import median_high
 from typing import Any
 
 import msgspec
-from hdrh.histogram import HdrHistogram
 
 from timeball.bench.harness.machine import describe
 from timeball.bench.harness.probes import (
@@ -23,14 +22,12 @@ from timeball.bench.harness.probes import (
     Samples,
     Usage,
 )
+from timeball.bench.load import hdr
 from timeball.bench.load.driver import Driver, Kill, Observed
 from timeball.bench.load.plan import RAW_WORKER_SETTINGS
 from timeball.bench.load.records import NEVER
 from timeball.bench.verify.metrics import longest_silence
 
-MAX_US = 3_600_000_000
-DIGITS = 3
-"""The significant digits of a histogram of lags."""
 STALL_GOAL_S = 0.02
 """No event loop should be held up for longer."""
 
@@ -41,27 +38,25 @@ MUST_BE_ZERO = ("early", "lost", "double_accepted", "duplicates")
 
 
 class Lags:
-    """A histogram of microseconds, read in milliseconds."""
+    """Counts of microseconds, read in milliseconds. Negative values are left out."""
 
     def __init__(self, values_us: Iterable[int] = ()) -> None:
-        self._histogram = HdrHistogram(1, MAX_US, DIGITS)
-        for value, count in Counter(values_us).items():
-            self._histogram.record_value(min(value, MAX_US), count)
-
-    @property
-    def count(self) -> int:
-        """Values recorded."""
-        return int(self._histogram.get_total_count())
+        self._counts = sorted(pair for pair in Counter(values_us).items() if pair[0] >= 0)
+        self.count = sum(count for _, count in self._counts)
 
     def at_ms(self, percentile: float) -> float:
         """The value at a percentile (0-100); 0 when nothing was recorded."""
-        value = int(self._histogram.get_value_at_percentile(percentile))
-        return round(min(value, int(self._histogram.max_value)) / 1000, 3)
+        rank = round(percentile * self.count / 100, 6)  # 99.9 is not exact in binary
+        for value_us, count in self._counts:
+            rank -= count
+            if rank <= 0:
+                return value_us / 1000
+        return 0.0
 
     @property
     def max_ms(self) -> float:
-        """The highest value recorded, exactly."""
-        return round(int(self._histogram.max_value) / 1000, 3)
+        """The highest value recorded."""
+        return self.at_ms(100)
 
     def summary(self, *names: str) -> dict[str, float]:
         """Return figures by name: `max`, and percentiles such as `p50` and `p999` (99.9)."""
@@ -71,7 +66,7 @@ class Lags:
 
     def encoded(self) -> str:
         """In the common compressed form (base64), which HDR tools of all languages read."""
-        return str(self._histogram.encode().decode())
+        return hdr.encode(self._counts)
 
 
 def _percentile(name: str) -> float:

@@ -8,13 +8,16 @@ import re
 import signal
 import subprocess
 import sys
+import sysconfig
+import tomllib
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 from playwright.async_api import expect
 
-from support.building import ROOT, clean_variables, copy_sources, install, run
+from support.building import ROOT, UV, clean_variables, copy_sources, install, run
 from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium, until_loaded
 
@@ -73,14 +76,42 @@ def test_built_wheel_contains_every_file_of_the_web_ui(built: Path) -> None:
         assert {name for name in archive.namelist() if "/ui/static/" in name} == served
 
 
-def test_built_wheel_contains_exactly_the_modules_of_the_source_tree(built: Path) -> None:
-    with zipfile.ZipFile(built) as archive:
+def modules_in(wheel: Path) -> set[str]:
+    with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if name.endswith(".py")]
-    inside = {
+    return {
         ".".join(part for part in Path(name).with_suffix("").parts if part != "__init__")
         for name in names
     }
-    assert inside == modules_in_the_tree()
+
+
+def test_built_wheel_contains_exactly_the_modules_of_the_source_tree(built: Path) -> None:
+    assert modules_in(built) == modules_in_the_tree()
+
+
+def test_wheel_built_in_a_used_clone_has_nothing_of_earlier_builds(tmp_path: Path) -> None:
+    sources = copy_sources(tmp_path / "sources")
+    interrupted = f"build/bdist.{sysconfig.get_platform()}/wheel"
+    for stale in ("build/lib/timeball/client/logs/old.py", f"{interrupted}/timeball/old.py"):
+        (sources / stale).parent.mkdir(parents=True)
+        (sources / stale).touch()
+    done = run(sys.executable, "-P", "-m", "build", "--wheel", "--no-isolation", cwd=sources)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert modules_in(*sources.glob("dist/*.whl")) == modules_in_the_tree()
+
+
+@pytest.mark.parametrize("machine", ["aarch64", "x86_64"])
+def test_dependencies_of_a_node_need_no_compiler(machine: str, tmp_path: Path) -> None:
+    """pysyncobj publishes no wheel, but is pure Python."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    needed = [*project["dependencies"], *extras["server"], *extras["store"]]
+    (tmp_path / "node.in").write_text("\n".join(x for x in needed if "pysyncobj" not in x))
+    wheels = ("--only-binary", ":all:", "--python-platform", f"{machine}-manylinux_2_28")
+    pinned = ("--constraint", ROOT / "constraints.txt")
+    done = run(UV, "pip", "compile", *wheels, *pinned, "node.in", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert all(file.suffix != ".so" for file in metadata.files("pysyncobj"))
 
 
 def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: Path) -> None:

@@ -20,6 +20,10 @@ def test_the_dockerfile_passes_hadolint():
     assert "TIMEBALL_COMPILE=1" in instructions("ENV")[0]
 
 
+def test_the_image_can_use_an_object_store():
+    assert '".[server,store]"' in instructions("RUN")[0]
+
+
 def test_the_files_that_the_dockerfile_copies_build_the_whole_package(tmp_path):
     sent = (ROOT / ".dockerignore").read_text().splitlines()
     for copy in instructions("COPY"):

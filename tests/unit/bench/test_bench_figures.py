@@ -18,9 +18,8 @@ from timeball.bench.harness.probes import (
     read_usage,
 )
 from timeball.bench.load.driver import Kill
+from timeball.bench.load.hdr import DIGITS, MAX_US
 from timeball.bench.load.results import (
-    DIGITS,
-    MAX_US,
     Lags,
     failover_figures,
     snapshot_figures,
@@ -33,9 +32,7 @@ from timeball.bench.load.wheel_benchmark import compare_wheels
 def test_percentiles_match_a_known_distribution() -> None:
     lags = Lags(range(1, 100_001))
     figures = lags.summary("p50", "p90", "p99", "p999", "max")
-    for name, exact in (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p999", 99.9)):
-        assert exact <= figures[name] <= exact * (1 + 10**-DIGITS)
-    assert figures["max"] == 100.0
+    assert figures == {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p999": 99.9, "max": 100.0}
     assert lags.count == 100_000
 
 
@@ -53,6 +50,15 @@ def test_encoded_histogram_can_be_decoded_and_merged() -> None:
     for lags in (Lags([1_000] * 3), Lags([2_000])):
         merged.decode_and_add(lags.encoded())
     assert merged.get_total_count() == 4
+
+
+def test_encoded_histogram_has_the_counters_of_the_reference_library() -> None:
+    values = [0, 2, 2_047, 2_048, 2_049, *[4_096] * 300, *(3**n for n in range(21)), MAX_US]
+    expected = HdrHistogram(1, MAX_US, DIGITS)
+    for value in values:
+        expected.record_value(value)
+    assert HdrHistogram.decode(Lags(values).encoded()).equals(expected)
+    assert HdrHistogram.decode(Lags().encoded()).get_total_count() == 0
 
 
 def scraped(*counts: float) -> dict[str, float]:
