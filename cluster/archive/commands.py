@@ -137,6 +137,12 @@ class Salvage(Message, frozen=True):
     chunk: bytes
 
 
+class Regain(Message, frozen=True):
+    """Adds the rows of a peer's whole piece within a lost range, which is then no longer lost."""
+
+    piece: Piece
+
+
 class StatisticsPage(Message, frozen=True):
     """The statistics above the key `after`, as of a log index. Replaces those of the receiver."""
 
@@ -309,7 +315,7 @@ class Failure(Message, frozen=True):
     """The damaged block, if the rest of the file may be intact."""
 
 
-Update = Write | Piece | CopyBack | Salvage | StatisticsPage | KeepStatistics | Repair
+Update = Write | Piece | CopyBack | Salvage | Regain | StatisticsPage | KeepStatistics | Repair
 Change = Open | Update | Close
 Read = (
     Lookup

@@ -2,7 +2,9 @@
 
 A gap is copied piece by piece, oldest first, from any peer that has it. It is *lost* if every peer
 lacks it too, or if those that might have it stay away for `GIVE_UP_S`. The executions that memory
-still holds of a lost gap are archived instead.
+still holds of a lost gap are archived instead. A peer that returns, or that starts empty and
+applies the log again, may have the range after all. So lost ranges are asked for again whenever a
+peer has connected.
 
 A peer has also counted executions that it no longer holds. So its statistics are copied after the
 last gap, page by page, each at a moment when both archives are at the same log index.
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
@@ -40,6 +43,24 @@ _ALIGN_S = 1.0
 _POLL_S = 0.005
 
 
+@dataclass
+class _Review:
+    """The rounds of questions about the lost ranges since a peer last connected."""
+
+    connections: int = 0
+    due_at: float = 0.0
+    pause_s: float = RETRY_S
+    after: int = -1
+    """The position that this round has reached."""
+    all_answered: bool = True
+
+    def end_round(self, now: float) -> None:
+        """Plan another round, after a longer pause, if a peer has not answered."""
+        self.due_at = math.inf if self.all_answered else now + self.pause_s
+        self.pause_s = min(2 * self.pause_s, GIVE_UP_S)
+        self.after, self.all_answered = -1, True
+
+
 @dataclass(eq=False)
 class GapFiller:
     """Works until no gap is left."""
@@ -55,14 +76,24 @@ class GapFiller:
     _no_space_until: float = field(default=0.0, init=False)
     _lost: list[Gap] = field(default_factory=list, init=False)
     """The parts of the gap being filled that no peer has."""
+    _review: _Review = field(default_factory=_Review, init=False)
+    is_copying: bool = field(default=False, init=False)
+    """Whether it is at work on records or statistics that the archive lacks."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `run` has something to do now."""
+        return self._storage.summary.needs_peers or self._review_at() <= self._clock()
+
+    @property
+    def awaits_answers(self) -> bool:
+        """Whether some peer has yet to say that it lacks the lost ranges too."""
+        return self._review_at() < math.inf
 
     async def run(self) -> None:
-        """Fill every gap, and copy the statistics."""
-        storage = self._storage
-        self._began_at = self._progress_at = self._clock()
-        self._feed.hold_memory()
-        _log.info("the archive lacks some records, and asks its peers for them")
-        while storage.summary.needs_peers:
+        """Fill every gap, ask again for what is lost, and copy the statistics."""
+        while self.has_work:
+            self._set_copying(self._storage.summary.needs_peers)
             began = self._clock()
             try:
                 progressed = await self._step()
@@ -72,7 +103,16 @@ class GapFiller:
                 self._progress_at = self._clock()
             # Resting as long as the step took leaves the archives time for their own work.
             await asyncio.sleep(min(self._clock() - began, RETRY_S) if progressed else RETRY_S)
-        _log.info("the archive has no gap left to fill")
+        self._set_copying(False)
+
+    def _set_copying(self, is_copying: bool) -> None:
+        if is_copying and not self.is_copying:
+            self._began_at = self._progress_at = self._clock()
+            self._feed.hold_memory()
+            _log.info("the archive lacks some records, and asks its peers for them")
+        elif self.is_copying and not is_copying:
+            _log.info("the archive has no gap left to fill")
+        self.is_copying = is_copying
 
     async def _step(self) -> bool:
         summary = self._storage.summary
@@ -82,7 +122,9 @@ class GapFiller:
             raise ArchiveUnavailable("there is no room for more")
         if summary.gaps:
             return await self._fill(summary.gaps[0])
-        assert summary.adopting is not None
+        if summary.adopting is None or self._review_at() <= self._clock():
+            await self._review_lost()
+            return True
         return await self._adopt_statistics(summary.adopting)
 
     @property
@@ -152,6 +194,28 @@ class GapFiller:
             return False
         await self._change(commands.CopyBack(evicted.after, _common_end(evicted, pieces), pieces))
         return True
+
+    def _review_at(self) -> float:
+        """Return when to ask for the lost ranges next."""
+        if not self._storage.summary.lost:
+            return math.inf
+        return self._review.due_at if self._review.connections == self._peers.connections else 0.0
+
+    async def _review_lost(self) -> None:
+        """Ask for the next piece of the lost ranges, and store it if a peer has all of it."""
+        if self._review.connections != self._peers.connections:
+            self._review = _Review(self._peers.connections)
+        review = self._review
+        gap = next((one for one in self._storage.summary.lost if one.through > review.after), None)
+        if gap is None:
+            review.end_round(self._clock())
+            return
+        gap = replace(gap, after=max(gap.after, review.after))
+        pieces, all_answered = await self._ask_peers(gap)
+        if pieces and pieces[0].source == "archived":
+            await self._change(commands.Regain(pieces[0]))
+        review.after = _common_end(gap, pieces)
+        review.all_answered &= all_answered
 
     async def _salvage(self, gap: Gap) -> None:
         _log.warning(

@@ -59,6 +59,11 @@ class Peers:
         """Return whether each peer keeps an archive; None for one that is not connected."""
         return {} if self._channel is None else self._channel.aside_peers()
 
+    @property
+    def connections(self) -> int:
+        """How often a peer has connected."""
+        return 0 if self._channel is None else self._channel.connections
+
     async def ask(self, peer: str, question: Question) -> Answer | None:
         """Return a peer's answer, or None if there is none in time or the peer has left."""
         assert self._channel is not None

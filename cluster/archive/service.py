@@ -215,14 +215,15 @@ class ArchiveService(Archive):
         if summary.disk_low != self._disk_low:
             self._disk_low = summary.disk_low
             _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
-        if self._tasks and not self._is_filling():
-            if summary.needs_peers:
-                self._filling = asyncio.create_task(self._filler.run())
-            elif summary.index >= self.feed.skipped_index:
-                self.feed.release_memory()
+        if not self._tasks:
+            return
+        if self._filler.has_work and (self._filling is None or self._filling.done()):
+            self._filling = asyncio.create_task(self._filler.run())
+        if not self._lacks_records() and summary.index >= self.feed.skipped_index:
+            self.feed.release_memory()
 
     def _is_filling(self) -> bool:
-        return self._filling is not None and not self._filling.done()
+        return self._filler.is_copying and self._filling is not None and not self._filling.done()
 
     # Waiting for writes.
 

@@ -311,6 +311,11 @@ class Consensus:
         engine = self._running
         return {peer: engine.membership.accepts_asides(peer) for peer in self._peer_names()}
 
+    @property
+    def connections(self) -> int:
+        """How often a peer has connected. Each restart of one raises it."""
+        return self._running.membership.connections
+
     def send_aside(self, peer: str, data: bytes) -> None:
         """Send bytes to a peer's `on_aside`, over the authenticated connection. They may be lost.
 

@@ -18,6 +18,7 @@ from timeball.cluster.archive.commands import (
     KeepStatistics,
     Limits,
     Piece,
+    Regain,
     Repair,
     Salvage,
     StatisticsPage,
@@ -68,6 +69,8 @@ _STEPS = 32
 _INDEX_STEP = 8
 """The waiting blocks that one transaction indexes."""
 _LOST_KEPT = 100
+_SALVAGED_PLACES = (1 << PLACE_BITS) // 2
+"""Salvaged rows take this upper half of an entry's positions."""
 _VACUUM_PAGES = 2_048
 _SHRINK_BYTES = 4 * 1024 * 1024
 """How much one transaction deletes or moves for a full disk, at most."""
@@ -142,6 +145,8 @@ class Writer:
                     self._copy_back(command)
                 case Salvage():
                     self._salvage(command)
+                case Regain():
+                    self._regain(command.piece)
                 case StatisticsPage():
                     self._adopt_statistics(command)
                 case KeepStatistics():
@@ -378,6 +383,35 @@ class Writer:
             self._lose(Gap(after, through, 0, lost_ms, counted=True))
         progress.evicted = replace(evicted, after=through) if through < evicted.through else None
 
+    def _regain(self, piece: Piece) -> None:
+        progress, after, through = self.progress, piece.after, piece.through
+        gap = next((one for one in progress.lost if one.after <= after < one.through), None)
+        if gap is None:
+            return  # a repeat
+        rows = _received(decode_rows, self._blocks.decompress(piece.rows)) if piece.rows else []
+        self._add([row for row in rows if row.state in CHANGES], live=False)
+        records = [row for row in rows if row.state not in CHANGES and not self._removed(row)]
+        self._drop_salvaged(records)
+        self._merge(records)
+        rest = [replace(gap, through=after), replace(gap, after=through)]
+        parts = chain.from_iterable(rest if one is gap else [one] for one in progress.lost)
+        progress.lost = [one for one in parts if one.after < one.through]
+        progress.adopting = FIRST_CELL
+
+    def _drop_salvaged(self, originals: list[Row]) -> None:
+        """Delete the salvaged copies of these rows, which have other positions."""
+        identities = {(_identity(row), row.state) for row in originals}
+        for block_id in sorted(self._holding(originals)):
+            block = self._blocks.get(block_id)
+            copies = {
+                row.position
+                for row in self._blocks.rows(block)
+                if row.position & _SALVAGED_PLACES and (_identity(row), row.state) in identities
+            }
+            if copies:
+                rows = self._blocks.take(block)
+                self._put_back(block, [row for row in rows if row.position not in copies])
+
     def _merge(self, rows: list[Row]) -> None:
         """Store the rows that are missing, within the segments that exist and between them."""
         if not rows:
@@ -402,20 +436,22 @@ class Writer:
 
     def _held(self, rows: list[Row], state: int | None = None) -> set[tuple[int, int]]:
         """Return the executions, in this state or any, of the blocks that may hold `rows`."""
-        blocks = {found for row in rows for found in self._blocks.holding(*_identity(row))}
         return {
             _identity(row)
-            for block_id in blocks
+            for block_id in self._holding(rows)
             for row in self._blocks.rows(self._blocks.get(block_id))
             if state in (None, row.state)
         }
+
+    def _holding(self, rows: list[Row]) -> set[int]:
+        return {found for row in rows for found in self._blocks.holding(*_identity(row))}
 
     def _salvage(self, salvage: Salvage) -> None:
         gap, rows = salvage.gap, _received(decode_rows, salvage.chunk)
         held = self._held(rows)
         rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"
-        middle = gap.through - (1 << PLACE_BITS) // 2
+        middle = gap.through - _SALVAGED_PLACES
         first = max(scalar(self._db, sql, middle, gap.through), middle) + 1
         for position, row in enumerate(rows, first):
             row.position = position

@@ -65,6 +65,7 @@ class Membership:
         self._engine = engine
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
+        self.connections = 0
         """The latest introduction from each connected peer."""
         self._contacted_at = engine.clock()
         """When a peer last connected, or else when this node started."""
@@ -243,6 +244,7 @@ class Membership:
         self._introduce(*self._seen)
 
     def connected(self, peer: str) -> None:
+        self.connections += 1
         self._contacted_at = self._engine.clock()  # a bootstrap waits for the peer's introduction
         self._introduce(peer)
 

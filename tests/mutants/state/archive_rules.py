@@ -131,6 +131,22 @@ RULES = (
         ["test_archive_statistics_add_up_although_peers_have_deleted_records"],
     ),
     Mutant(
+        "lost-range-is-never-asked-for-again",
+        "A lost range is copied from a peer that has it after all.",
+        f"{GAPS}._review_at",
+        "else 0.0",
+        "else math.inf",
+        ["test_lost_range_is_copied_from_a_wiped_node_that_regains_it_from_the_log"],
+    ),
+    Mutant(
+        "regained-rows-repeat-salvaged-ones",
+        "A regained record replaces the copy that was salvaged from memory.",
+        f"{WRITER}._regain",
+        "self._drop_salvaged(records)",
+        "pass",
+        ["test_lost_range_is_copied_from_a_peer_that_returns_too_late"],
+    ),
+    Mutant(
         "gap-is-given-up-at-once",
         "A gap waits for a peer that is away.",
         f"{GAPS}._best_piece",

@@ -43,6 +43,7 @@ class SimArchive:
         """The entries that its node has applied, less those that an outage may have cost it."""
         self.has_suffered = False
         """Whether it was ever down, or was erased while it owed something."""
+        self.was_wiped = False
         self._db: _Lasting | None = None
         self._stored_index = 0
         self._is_down = False
@@ -58,6 +59,7 @@ class SimArchive:
 
     def wipe(self, *, in_use: bool) -> None:
         self.has_suffered |= in_use and bool(self.owed)
+        self.was_wiped = True
         self.owed, self._db, self._stored_index = set(), None, 0
 
     def connect(self, path: str) -> sqlite3.Connection:

@@ -359,11 +359,18 @@ class Simulation:
             await reader.audit(name)
 
     def _is_owed(self, index: int) -> bool:
-        """Whether the faults so far cannot explain that no archive has an entry."""
+        """Whether the faults so far cannot explain that no archive has an entry.
+
+        An archive that starts empty may regain a lost entry from the log. The others need time
+        to copy it, so it is owed only once the cluster is at rest.
+        """
         archives = {name: place.archive for name, place in self.places.items()}
         if not (self.machines.gave_up_history or any(a.has_suffered for a in archives.values())):
             return True
         staying = [name for name in self.machines.urls if name not in self.machines.leaving]
+        if self.final is None:
+            first = node_names(self.plan.nodes)
+            staying = [name for name in staying if name in first and not archives[name].was_wiped]
         return any(index in archives[name].owed for name in staying)
 
     async def _all_ended(self) -> None:
@@ -531,6 +538,9 @@ class Simulation:
 
 
 def _archive_state(node: SimNode) -> str:
+    archive = node.group.archive
+    if archive is not None and archive._filler.awaits_answers:
+        return "asking for lost ranges"
     return node.group.services.archive.status().state
 
 

@@ -295,6 +295,83 @@ async def test_archive_gap_waits_a_limited_time_for_an_absent_peer(tmp_path, mon
         await assert_all_have(cluster, holds[-5:], 5)
 
 
+async def lose_on_every_node(cluster, work):
+    """Return what `work` returns. All archives are down meanwhile, and skip its entries."""
+    await cluster.complete()
+    for name, link in cluster.links.items():
+        await cluster.archive(name).caught_up()
+        link.gate.clear()
+    holds = await work()
+    await cluster.settled()
+    for name, link in cluster.links.items():
+        cluster.archive(name).feed.drop()
+        link.gate.set()
+    await cluster.complete()
+    return holds
+
+
+async def assert_regained(cluster, holds, succeeded):
+    await asyncio.sleep(3)
+    for name in cluster.nodes:
+        await cluster.found(name)  # these archives are written only when they are read
+    await asyncio.sleep(3)
+    await assert_all_have(cluster, holds, succeeded)
+    for name in cluster.nodes:
+        assert cluster.archive(name).status().complete_since_ms == 0, name
+
+
+@pytest.mark.parametrize("piece_rows", [4, 1_000])
+@virtual
+async def test_lost_range_is_copied_from_a_wiped_node_that_regains_it_from_the_log(
+    tmp_path, monkeypatch, piece_rows
+):
+    monkeypatch.setattr(reader, "PIECE_ROWS", piece_rows)
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        purged, replayed, kept = await cluster.run(3, "Boom")
+
+        async def work():
+            await cluster.apply(PurgeDead([(*purged, 0)]))
+            await cluster.apply(Replay([(*replayed, 0)]))
+            holds = await cluster.finish([replayed]) + await cluster.run(2, "Boom")
+            return holds + await cluster.run(20)
+
+        holds = [kept, *await lose_on_every_node(cluster, work)]
+        for name in "abc":
+            assert set(holds) - set(await cluster.found(name))
+            assert "were not archived" in cluster.archive(name).status().detail
+        wiped = await follower_of(cluster)
+        cluster.wipe(wiped)
+        await cluster.start(wiped)
+        await assert_regained(cluster, holds, 21)
+
+
+@virtual
+async def test_lost_range_is_copied_from_a_peer_that_returns_too_late(tmp_path, monkeypatch):
+    monkeypatch.setattr(gaps, "GIVE_UP_S", 2.0)
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await cluster.run(20)
+        await cluster.compact()
+        for name in "abc":
+            cluster.kill(name)
+        for name in "ab":
+            shutil.rmtree(tmp_path / name)
+        await cluster.start("a", "b")
+        await assert_all_have(cluster, holds[-5:], 5)
+        await cluster.start("c")
+        await assert_regained(cluster, holds, 20)
+
+
+@virtual
+async def test_node_stops_asking_for_a_range_that_every_peer_has_lost_too(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await lose_on_every_node(cluster, lambda: cluster.run(20))
+        await asyncio.sleep(3)
+        with mock.patch.object(peers.Peers, "ask") as ask:
+            await assert_all_have(cluster, holds[-5:], 5)
+            await asyncio.sleep(3)
+        assert not ask.called
+
+
 @virtual
 async def test_archive_does_not_wait_for_the_answer_of_a_peer_that_has_stopped(tmp_path):
     async with ArchiveNodes(tmp_path, "abc") as cluster:
