@@ -14,7 +14,7 @@ import logging
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -82,7 +82,7 @@ class DurableRun:
         self.execution_id = context.execution_id
         self._interruptions = Interruptions(context, self._table)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)
-        self._scopes = self._waits.scopes
+        self.scopes = self._waits.scopes
         self._waits.before_suspending = self._queue_last_facts
         self._waits.on_suspending = self._warn_of_unreached
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
@@ -99,6 +99,7 @@ class DurableRun:
     def _begin(self) -> None:
         """Create the state of one call of the handler."""
         self._names = Names()
+        self.scopes.rewind()
         self._raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
         self._changes = Changes(self._context, self._table)
@@ -112,7 +113,7 @@ class DurableRun:
         method = "checkpoint" if kind == "value" else kind
         self.refuse_in_checkpoint(f"{method} {name!r}")
         call = CALLS[kind](name, *args)
-        call.scoped_name = self._scopes.qualify(name)
+        call.scoped_name = self.scopes.qualify(name)
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
         call.call_hash = 0 if UNCHECKED.get() else call.hash()
@@ -158,10 +159,6 @@ class DurableRun:
             return self._first(calls, blocking)
 
         return Awaited(start, partial(self._forgotten, names[0]))
-
-    def scope(self, name: str, is_passive: bool) -> AbstractContextManager[None]:
-        """Return the context manager of a scope."""
-        return self._scopes.enter(name, is_passive)
 
     def _check_form(self, method: str, blocking: bool) -> None:
         loop = current_loop()
@@ -227,7 +224,7 @@ class DurableRun:
         if (inside := INSIDE.get()) is not None and inside[0] is self:
             self._decision.fail(
                 f"{what} is inside the function of checkpoint {inside[1]!r}, which a replay "
-                "skips; move it to the task itself"
+                "skips; move it to the task itself, or mark an agent's tool with uses_durable_calls"
             )
 
     # --- called by the worker ----------------------------------------------------------------

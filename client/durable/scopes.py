@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 
 from timeball.client.durable.branches import Task, current_branch
 from timeball.client.durable.names import MAX_NAME
@@ -27,6 +29,16 @@ class Scopes:
     def __init__(self) -> None:
         self._open: dict[Scope, object] = {}
         """Oldest first, with the asyncio task or the thread that has entered each."""
+        self._numbers: defaultdict[str, Iterator[int]] = defaultdict(lambda: count(1))
+
+    def rewind(self) -> None:
+        """Let `next_name` count from the start."""
+        self._numbers.clear()
+
+    def next_name(self, name: str) -> str:
+        """Return "name", then "name 2" and so on. It skips one that was asked for as it is."""
+        number = next(self._numbers[self.qualify(name)])
+        return name if number == 1 else self.next_name(f"{name} {number}")
 
     @property
     def current(self) -> Scope | None:
@@ -73,6 +85,8 @@ class Scopes:
         if not around:
             return set(), set()
         entered = {branch: scope for scope, branch in list(self._open.items())}
+        tasks = list(tasks)
+        entered |= self._adopted(tasks, around, entered)
         passive = {task for task in tasks if (entered.get(task) or _started_in(task)) in around}
         nested = {
             branch
@@ -80,6 +94,23 @@ class Scopes:
             if scope not in around and not around.isdisjoint(_outwards(scope))
         }
         return passive, nested
+
+    def _adopted(
+        self, tasks: list[Task], passive: set[Scope], entered: dict[object, Scope]
+    ) -> dict[object, Scope]:
+        """Return the tasks that are in one of these scopes although another task has entered it.
+
+        A library may run its hooks in a helper task, and copy their context variables to its
+        caller. The tasks that the caller then starts show that it is in the scope.
+        """
+        adopted: dict[object, Scope] = {}
+        for origin in filter(None, map(ORIGINS.get, tasks)):
+            scope, parent = origin.scope, origin.parent()
+            if parent is not None and scope in passive and scope in self._open:
+                own = adopted.get(parent) or entered.get(parent) or _started_in(parent)
+                if scope not in _outwards(own):
+                    adopted[parent] = scope
+        return adopted
 
 
 def _outwards(scope: Scope | None) -> Iterator[Scope]:

@@ -37,6 +37,9 @@ _MASKER_NOTE = "masker"
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
+RETRY_AFTER_MARK = "_timeball_retry_after_ms"
+NON_RETRYABLE_MARK = "_timeball_non_retryable"
+"""The attributes that `RetryLater.mark` and `NonRetryable.mark` set on an error."""
 
 
 class RetryLater(Exception):
@@ -55,9 +58,19 @@ class RetryLater(Exception):
         super().__init__(message or f"try again after {after_ms} ms")
         self.after_ms = after_ms
 
+    @staticmethod
+    def mark(error: BaseException, after: timedelta) -> None:
+        """Choose the delay for an error of another class, in case it fails the attempt."""
+        vars(error)[RETRY_AFTER_MARK] = RetryLater(after).after_ms
+
 
 class NonRetryable(Exception):
     """Raise this in a handler to make the execution a dead letter without further attempts."""
+
+    @staticmethod
+    def mark(error: BaseException) -> None:
+        """Make an error of another class final. Callers can still catch it by its own class."""
+        vars(error)[NON_RETRYABLE_MARK] = True
 
 
 class ExecutionCancelled(Exception):

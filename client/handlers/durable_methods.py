@@ -77,6 +77,15 @@ def warn_if_meant_as_seconds(number: object, what: str) -> None:
         warnings.warn(text, ScheduleWarning, stacklevel=caller_level())
 
 
+class OpenScopes(Protocol):
+    """The scopes of one lease; see `durable.scopes.Scopes`."""
+
+    @property
+    def current(self) -> Scope | None: ...
+    def enter(self, name: str, is_passive: bool) -> AbstractContextManager[None]: ...
+    def next_name(self, name: str) -> str: ...
+
+
 class Durable(Protocol):
     """The durable state of one lease; see `durable.run.DurableRun`."""
 
@@ -86,7 +95,8 @@ class Durable(Protocol):
     def suspension(self) -> Suspension | None: ...
     def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
-    def scope(self, name: str, is_passive: bool) -> AbstractContextManager[None]: ...
+    @property
+    def scopes(self) -> OpenScopes: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
     def key_of(self, name: str) -> str: ...
@@ -238,7 +248,21 @@ class DurableMethods:
                 scopes that are nested in it. The job can then suspend although a library's helper
                 tasks are alive. Give each branch that does work of its own an ordinary scope.
         """
-        return self.start_durable().scope(name, passive)
+        return self.start_durable().scopes.enter(name, passive)
+
+    @property
+    def scope_name(self) -> str:
+        """The path of the innermost `scope`, such as "order 7/ship"; empty outside any."""
+        scope = self.start_durable().scopes.current
+        return "" if scope is None else scope.path
+
+    def next_name(self, name: str, /) -> str:
+        """Return `name`, then "name 2" and so on, counted in each scope and anew in each replay.
+
+        This is for integrations with libraries that make one call after another, but from changing
+        asyncio tasks or threads. A replay must ask in the same order, which nothing checks.
+        """
+        return self.start_durable().scopes.next_name(name)
 
     def unchecked(self) -> AbstractContextManager[None]:
         """In a `with` block, calls get their stored outcome even if their arguments differ."""

@@ -13,7 +13,14 @@ import msgspec
 
 from timeball.client.api.sync_client import invoke
 from timeball.client.errors import InvalidRequest, LeaseLost, TimeballError, TooLarge
-from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater, masker_of
+from timeball.client.handlers.context import (
+    NON_RETRYABLE_MARK,
+    RETRY_AFTER_MARK,
+    ExecutionContext,
+    NonRetryable,
+    RetryLater,
+    masker_of,
+)
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.messages import (
     MAX_BACKTRACE,
@@ -144,6 +151,8 @@ def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bo
 
 def is_stored_failure(error: BaseException) -> bool:
     """Whether every replay would raise this again, also from a `TaskGroup`."""
+    if NON_RETRYABLE_MARK in vars(error):
+        return True
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stored_failure, error.exceptions))
     return isinstance(error, FailsEveryRun)
@@ -162,7 +171,7 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
     if isinstance(error, RemoteError):
         return error.failure
     error, error_type = _unwrapped(error), error_type_of(error)
-    after_ms = getattr(error, "after_ms", None) if isinstance(error, RetryLater) else None
+    after_ms = _retry_after_ms(error)
     masker = masker_of(context)
     return Failed(
         error_type=error_type,
@@ -171,6 +180,15 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
         non_retryable=_forbids_retry(error, context),
         backtrace="" if _is_runner_outcome(error) else backtrace_of(error, masker),
     )
+
+
+def _retry_after_ms(error: BaseException) -> int | None:
+    """Return the delay that an error asks for. A group gets the longest of its members."""
+    if isinstance(error, RetryLater):
+        return getattr(error, "after_ms", None)
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    delays_ms = [vars(error).get(RETRY_AFTER_MARK), *map(_retry_after_ms, members)]
+    return max((each for each in delays_ms if each is not None), default=None)
 
 
 def _is_runner_outcome(error: BaseException) -> bool:

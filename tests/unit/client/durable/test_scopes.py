@@ -1,6 +1,7 @@
 """`run.scope`: prefixed names, and passive scopes around a library's helper tasks."""
 
 import asyncio
+import contextvars
 from datetime import timedelta
 
 import pytest
@@ -151,3 +152,39 @@ async def test_a_passive_scope_with_no_waiting_call_counts_as_work():
 
     _, names, suspensions = await run_task(both, ("go", 1))
     assert (names, suspensions) == (["go", "library/connected"], 1)
+
+
+async def test_a_passive_scope_covers_the_task_to_which_a_library_copies_its_variables():
+    async def agent():
+        run, entered, finished = current_execution(), asyncio.Queue(), asyncio.Event()
+
+        async def hook():
+            with run.scope("agent", passive=True):
+                entered.put_nowait(contextvars.copy_context())
+                await finished.wait()
+
+        async def tool():
+            await run.sleep("pause", HOUR)
+            finished.set()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(hook())
+            for variable, value in (await entered.get()).items():
+                variable.set(value)
+            group.create_task(tool())
+            await finished.wait()
+
+    assert await run_task(agent) == (None, ["agent/pause"], 1)
+
+
+async def test_next_name_counts_in_each_scope_and_anew_in_each_replay():
+    async def count():
+        run = current_execution()
+        names = [run.next_name(name) for name in ("turn", "turn 2", "turn", "turn")]
+        with run.scope("inner"):
+            names += [run.scope_name, run.next_name("turn")]
+        await run.sleep("pause", HOUR)
+        return names
+
+    names, _, suspensions = await run_task(count)
+    assert (names, suspensions) == (["turn", "turn 2", "turn 2 2", "turn 3", "inner", "turn"], 1)
