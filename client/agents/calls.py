@@ -1,0 +1,174 @@
+"""The durable calls that all integrations make, and their names.
+
+    support/prompt                     a digest of what the run was asked
+    support/model, support/model 2     the responses; never the history, which a replay rebuilds
+    support/search 5f3a9c1e/result     a tool call, by a digest of its id and arguments
+    support/refund 0b7d44aa/approval   a call that a tool with `uses_durable_calls` makes
+    support 2/…                        the task's second run of that agent
+
+These names are stored, so a change would repeat the calls of jobs that are in flight.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from timeball.client.handlers.context import ExecutionContext, current_execution
+from timeball.client.messages import STREAM_NAME
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_USES_DURABLE_CALLS = "_timeball_uses_durable_calls"
+_MAX_LABEL = 64
+
+
+def uses_durable_calls(tool: F) -> F:
+    """Mark the function of a tool that waits for a message, sleeps or calls a child.
+
+    Such a tool is not a checkpoint. Like a task, it runs again from the top in each replay, so put
+    its effects into checkpoints. Apply this below the framework's own decorator.
+    """
+    if not inspect.isfunction(tool):
+        raise TypeError(
+            f"uses_durable_calls takes a function, got {type(tool).__name__}; put it directly "
+            "above the `def`, below the framework's decorator"
+        )
+    vars(tool)[_USES_DURABLE_CALLS] = True
+    return tool
+
+
+def is_marked(function: object) -> bool:
+    """Whether a tool's function, which may be bound or wrapped, has `uses_durable_calls`."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return getattr(function, _USES_DURABLE_CALLS, False) is True
+
+
+def checkpointed(function: F) -> F:
+    """Make each call of a hook, a guardrail or one of their helpers a checkpoint.
+
+    The return annotation is the type of the stored value. Outside a task, and inside another
+    checkpoint, the function is simply called.
+    """
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"checkpointed cannot store what the generator {function.__name__} yields")
+    name = function.__name__
+
+    @functools.wraps(function)
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await checkpoint(name, functools.partial(function, *args, **kwargs))
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return checkpoint_sync(name, functools.partial(function, *args, **kwargs))
+
+    return cast(F, call_async if inspect.iscoroutinefunction(function) else call)
+
+
+def durable_run() -> ExecutionContext | None:
+    """Return the running task if the caller may make durable calls, and else None.
+
+    An agent that a tool runs is part of that tool's checkpoint, and makes none of its own.
+    """
+    if (run := current_execution(required=False)) is None:
+        return None
+    try:
+        _ = run.checkpoint_key
+    except RuntimeError:  # it exists only inside a checkpoint
+        return run
+    return None
+
+
+async def checkpoint(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+    """Make the next checkpoint of this name, or only call the function without a `durable_run`.
+
+    Let the function return JSON-compatible data, which the web UI shows as text.
+    """
+    if (run := durable_run()) is None:
+        return await function()
+    with run.unchecked():  # arguments such as the history are large, and hold ids and times
+        call = run.checkpoint(run.next_name(_label(name)), function)
+    return await call
+
+
+def checkpoint_sync(name: str, function: Callable[[], Any]) -> Any:
+    """Like `checkpoint`, for a plain function."""
+    if (run := durable_run()) is None:
+        return function()
+    with run.unchecked():
+        return run.sync.checkpoint(run.next_name(_label(name)), function)
+
+
+@contextmanager
+def agent_scope(run: ExecutionContext, name: str) -> Iterator[bool]:
+    """Open the passive scope of one run of an agent. Yield whether it is not the agent's first."""
+    numbered = run.next_name(_label(name))
+    with run.scope(numbered, passive=True):
+        yield numbered != _label(name)
+
+
+async def check_prompt(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
+    """In an `agent_scope`, notice if a replay would get the stored answers to another prompt.
+
+    The rule for any checkpoint applies. The first run goes on with a warning, because a deploy may
+    have reworded its prompt. A later run fails, because the items of a loop may have shifted.
+    """
+    asked = digest(prompt)
+    if await run.checkpoint("prompt", str, asked) != asked and is_repeat:
+        await run.checkpoint("prompt", str, asked)  # as a repeated name, it is refused
+
+
+@contextmanager
+def tool_scope(run: ExecutionContext, name: str, call_id: str, arguments: str) -> Iterator[None]:
+    """Open the scope of one tool call. Pass the id and the arguments as the model sent them.
+
+    A model may repeat an id, or send one of any length. Calls that are equal in all are numbered.
+    """
+    with run.scope(run.next_name(f"{_label(name)} {digest(call_id, arguments)}")):
+        yield
+
+
+def digest(*texts: str) -> str:
+    """Return a short name for any texts."""
+    return hashlib.sha256(ascii(texts).encode()).hexdigest()[:8]
+
+
+def _label(name: str) -> str:
+    """Return the readable start of a name, which a model may have invented."""
+    return re.sub(r"[^\w .:<>-]", "_", name[:_MAX_LABEL]) or "_"
+
+
+@dataclass(frozen=True)
+class TokenStream:
+    """Where the text of a model goes. Write from the function of the model call's checkpoint.
+
+    Readers then get a `Discard` if that call runs again, and nothing twice from a replay.
+    """
+
+    name: str | None
+
+    def __post_init__(self) -> None:
+        """Fail when the agent is defined, and not after a model has been paid."""
+        name = self.name
+        if name is not None and not (isinstance(name, str) and re.fullmatch(STREAM_NAME, name)):
+            raise ValueError(
+                "stream is the name of a stream: 1 to 100 letters, digits and characters of "
+                f"'_.:-', starting with a letter or digit; got {name!r:.80}"
+            )
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is a stream, and a task to write it."""
+        return self.name is not None and current_execution(required=False) is not None
+
+    def write(self, text: str) -> None:
+        """Append a piece of text, if the stream is open."""
+        if text and self.name is not None and (run := current_execution(required=False)):
+            run.write(self.name, text)

@@ -1,0 +1,58 @@
+"""Decides from the error of a model's provider whether and when the task is retried.
+
+The error is only marked. The framework's own retries and fallbacks, and the task's `except`
+clauses, see it first and unchanged. The mark counts if the error then fails the attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+
+from timeball.client.handlers.context import NonRetryable, RetryLater
+
+_TRANSIENT_STATUSES = (408, 409, 425, 429)
+_MAX_WAIT_S = 24 * 3_600
+"""A header that asks for more is more likely wrong than a quota that lasts so long."""
+
+
+def mark_provider_error(error: BaseException) -> None:
+    """Mark an error that has an HTTP response, in the shape of the OpenAI and Anthropic clients."""
+    response = getattr(error, "response", None)
+    status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
+    if not isinstance(status, int):
+        return
+    given = getattr(error, "headers", None) or getattr(response, "headers", None) or {}
+    headers = {name.lower(): value for name, value in given.items()}
+    # OpenAI reports an account without credit as 429.
+    if getattr(error, "code", None) == "insufficient_quota" or is_permanent(status, headers):
+        NonRetryable.mark(error)
+    else:
+        mark_wait(error, _retry_after_s(headers))
+
+
+def is_permanent(status: int, headers: Mapping[str, str]) -> bool:
+    """Whether the same request would be rejected again. The headers' names are in lower case."""
+    if headers.get("x-should-retry") == "true":
+        return False
+    return 400 <= status < 500 and status not in _TRANSIENT_STATUSES
+
+
+def mark_wait(error: BaseException, seconds: float | None) -> None:
+    """Delay the retry as a provider has asked. Without a usable time, the task's policy applies."""
+    if seconds is not None and math.isfinite(seconds) and seconds > 0:
+        RetryLater.mark(error, timedelta(seconds=min(seconds, _MAX_WAIT_S)))
+
+
+def _retry_after_s(headers: Mapping[str, str]) -> float | None:
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after-ms"]) / 1_000
+    with suppress(KeyError, ValueError):
+        return float(headers["retry-after"])
+    with suppress(KeyError, ValueError, OverflowError):
+        date = parsedate_to_datetime(headers["retry-after"])
+        return (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
+    return None
