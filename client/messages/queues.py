@@ -21,12 +21,12 @@ Quota = Annotated[int, Meta(ge=1, le=10**12)]
 
 
 class RateLimit(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
-    """Delivers on average at most `executions` every `per_ms`, and at most `burst` at once."""
+    """At most `executions` jobs and retries start in any `per_ms`. Resumptions do not count."""
 
     executions: Annotated[int, Meta(ge=1, le=1_000_000)]
     per_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 1_000
     burst: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
-    """The most executions delivered at once after an idle period. Default: `executions`."""
+    """Makes the rate an average: up to this many start at once, in addition to a period's jobs."""
 
     if TYPE_CHECKING:
 

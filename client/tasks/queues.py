@@ -46,7 +46,7 @@ class QueueMethods:
             name: The queue's name.
             max_concurrency: The most jobs that run at once, across all workers.
             max_concurrency_per_key: The same, for each `concurrency_key`.
-            rate_limit: The most jobs that start in a period.
+            rate_limit: The most jobs and retries that start in any period.
             max_pending: The most jobs that may wait. Default: a share of the cluster's limit.
             max_bytes: The most memory for its unfinished jobs. Default: a share of the budget.
             archive_keep: How long finished jobs are archived. Default: the nodes' setting.

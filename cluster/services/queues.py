@@ -12,8 +12,9 @@ from timeball.client.messages import QueueDetails, WaitReason
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
 from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
-from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings, RateLimit
 
 _TASKS_SHOWN = 100
 
@@ -50,7 +51,7 @@ def queue_view(
         state=cast("messages.QueueState", settings.state),
         max_concurrency=settings.max_concurrency or None,
         max_concurrency_per_key=settings.max_concurrency_per_key or None,
-        rate_limit=None if rate is None else messages.RateLimit(**msgspec.structs.asdict(rate)),
+        rate_limit=None if rate is None else _rate_view(rate),
         archive_keep_ms=settings.archive_keep_ms or None,
         archive_max_bytes=settings.archive_max_bytes or None,
         max_pending=settings.max_pending or None,
@@ -72,6 +73,17 @@ def queue_view(
         applied_index=services.applied_index,
     )
     return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))
+
+
+def stored_rate(limit: messages.RateLimit, level: int) -> RateLimit:
+    """Return a rate limit as the state stores it at a feature level."""
+    default_burst = 0 if level >= feature_levels.RATE_WINDOWS else limit.executions
+    return RateLimit(limit.executions, limit.per_ms, limit.burst or default_burst)
+
+
+def _rate_view(rate: RateLimit) -> messages.RateLimit:
+    burst = rate.burst or None
+    return messages.RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
 
 
 def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:

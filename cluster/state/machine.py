@@ -50,7 +50,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
-from timeball.cluster.state.schema import limits, operations
+from timeball.cluster.state.schema import feature_levels, limits, operations
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -152,6 +152,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if store.level != operation.current or operation.level <= store.level:
         return False
     store.level = operation.level
+    if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
+        queues.drop_default_bursts(store)
     return True
 
 

@@ -36,6 +36,7 @@ from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, Queue
 from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
+from timeball.cluster.state.model.start_window import WINDOW_BYTES
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
@@ -125,6 +126,8 @@ class Store:
         """When the catch-up budget will be full again, in microseconds of log time."""
         self.configured: dict[str, ConfiguredQueue] = {}
         """The queues whose settings are not the default."""
+        self.start_windows = 0
+        """How many of them have a `StartWindow`."""
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.served: dict[str, None] = {}
@@ -262,6 +265,7 @@ class Store:
         self.memory.other = (
             self.keys.size
             + self.requests.size
+            + WINDOW_BYTES * self.start_windows
             + self.claims.size
             + self.receipts.size
             + self.declarations.size

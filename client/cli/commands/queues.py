@@ -122,13 +122,12 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
 )
 @option(
     "--rate",
-    "Maximum delivery rate, such as 100/1s or 5/1m.",
+    "The most jobs that start in any period, such as 100/1s or 5/1m.",
     Parsed("count/duration|none", _parse_rate),
 )
 @option(
     "--burst",
-    "With --rate: executions that may be delivered at once after an idle period. Default: "
-    "the number in --rate.",
+    "Makes --rate an average, with up to this many jobs at once after an idle period.",
     click.IntRange(1, 1_000_000),
 )
 @option(
@@ -188,7 +187,8 @@ def set_limits(
 def _rate(limit: RateLimit | None) -> str | None:
     if limit is None:
         return None
-    return f"{limit.executions}/{format_duration(limit.per_ms)}, burst {limit.burst}"
+    rate = f"{limit.executions}/{format_duration(limit.per_ms)}"
+    return rate if limit.burst is None else f"{rate}, burst {limit.burst}"
 
 
 def _unserved(view: QueueDetails) -> list[str]:

@@ -14,6 +14,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.services.node import HOLD_S
+from timeball.cluster.services.queues import stored_rate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.operations import Audited, DeclareQueue
@@ -22,7 +23,6 @@ from timeball.cluster.state.schema.settings import (
     ACTIVE,
     DEFAULT_QUEUE_SETTINGS,
     QueueSettings,
-    RateLimit,
 )
 
 endpoints = Endpoints("queues")
@@ -57,7 +57,8 @@ async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
     await services.confirm_current()
     services.declaration_holds.enter(services.replica.term)
     results = [
-        await _declare(call, body, one.queue, one.app, _parse(one.limits)) for one in body.queues
+        await _declare(call, body, one.queue, one.app, _parse(call, one.limits))
+        for one in body.queues
     ]
     for queue in filter(call.visible, body.others):
         known = services.state.declarations.queues.get(queue)
@@ -71,12 +72,10 @@ async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
     return messages.SchedulesDeclared(results)
 
 
-def _parse(limits: messages.QueueSettings) -> QueueSettings:
+def _parse(call: ApiCall, limits: messages.QueueSettings) -> QueueSettings:
     fields = msgspec.to_builtins(limits)
     if rate := limits.rate_limit:
-        fields["rate_limit"] = RateLimit(
-            rate.executions, rate.per_ms, rate.burst or rate.executions
-        )
+        fields["rate_limit"] = stored_rate(rate, call.services.state.level)
     return QueueSettings(**fields)
 
 

@@ -22,7 +22,7 @@ from timeball.cluster.api.parsing.preconditions import (
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
-from timeball.cluster.services.queues import queue_details, queue_view, settings_of
+from timeball.cluster.services.queues import queue_details, queue_view, settings_of, stored_rate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
@@ -107,7 +107,7 @@ async def put_queue(call: ApiCall) -> HandlerResult:
         body.state,
         body.max_concurrency or 0,
         body.max_concurrency_per_key or 0,
-        _parse_rate(body.rate_limit),
+        _parse_rate(call, body.rate_limit),
         body.archive_keep_ms or omitted,
         body.archive_max_bytes or omitted,
         body.max_pending or no_quota,
@@ -130,7 +130,7 @@ async def update_queue(call: ApiCall) -> HandlerResult:
         "" if body.state is unset else body.state,
         -1 if body.max_concurrency is unset else body.max_concurrency or 0,
         -1 if body.max_concurrency_per_key is unset else body.max_concurrency_per_key or 0,
-        None if body.rate_limit is unset else _parse_rate(body.rate_limit),
+        None if body.rate_limit is unset else _parse_rate(call, body.rate_limit),
         -1 if body.archive_keep_ms is unset else body.archive_keep_ms or 0,
         -1 if body.archive_max_bytes is unset else body.archive_max_bytes or 0,
         -1 if body.max_pending is unset else body.max_pending or 0,
@@ -191,11 +191,8 @@ def _parse_name(call: ApiCall) -> str:
     return name
 
 
-def _parse_rate(limit: messages.RateLimit | None) -> RateLimit:
-    if limit is None:
-        return _NO_RATE
-    burst = limit.executions if limit.burst is None else limit.burst
-    return RateLimit(limit.executions, limit.per_ms, burst)
+def _parse_rate(call: ApiCall, limit: messages.RateLimit | None) -> RateLimit:
+    return _NO_RATE if limit is None else stored_rate(limit, call.services.state.level)
 
 
 def _version_mismatch(name: str, version: int) -> PreconditionFailed:

@@ -2,8 +2,9 @@
 
 They are moved out of the ready queue so that they do not delay executions with other keys. When a
 key has capacity, that many return: higher priority first, then by due time. Each task and set of
-required tags gets the full capacity, because a worker for one of them may never arrive. Operations
-are logarithmic in the size of a lane.
+required tags gets the full capacity, because a worker for one of them may never arrive. So do
+resumptions, because a rate limit may hold the others back. Operations are logarithmic in the size
+of a lane.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 from typing import Final, TypeAlias
 
+from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.model.records import Execution, definition_of
 
 _Place: TypeAlias = tuple[int, int, int]
 """Due time, sequence and entry number. It has no execution, so a stale one keeps none in memory."""
-_Needs: TypeAlias = tuple[str, tuple[str, ...], KeyRight]
-"""A task, the required worker tags, and the right to the key."""
+_Needs: TypeAlias = tuple[str, tuple[str, ...], KeyRight, bool]
+"""A task, the required worker tags, the right to the key, and whether it is a resumption."""
 _Kind: TypeAlias = tuple[str, str, _Needs]
 """A queue name, a concurrency key, and what a worker needs."""
 _STALE_ALLOWED: Final = 64
@@ -94,7 +96,12 @@ class KeyBlockedSet:
         """Block an execution that was taken out of the ready queue."""
         job = execution.job
         queue, key = job.queue, job.options.concurrency_key
-        needs = (job.options.task, job.options.requires, key_right(execution))
+        needs = (
+            job.options.task,
+            job.options.requires,
+            key_right(execution),
+            is_resumption(execution),
+        )
         lanes = self._lanes.setdefault(queue, {}).setdefault(key, {})
         lane = lanes.get(needs)
         if lane is None:
@@ -115,7 +122,7 @@ class KeyBlockedSet:
     ) -> list[Execution]:
         """Unblock up to `limit` executions of a key, as far as its capacity for each right goes."""
         taken: list[Execution] = []
-        for (_, _, right), lane in self._lanes.get(queue, {}).get(key, {}).items():
+        for (_, _, right, _), lane in self._lanes.get(queue, {}).get(key, {}).items():
             room = room_for(right)
             wanted = min(room - lane.back, limit - len(taken))
             for _ in range(min(wanted, lane.waiting)):

@@ -216,7 +216,10 @@ class ClaimMatcher:
         if not self._ready.has(request.queue, request.offered, request.tasks):
             return False
         limiter = self._limits.limiter(request.queue)
-        return limiter is None or limiter.room(self._scheduler.now_ms()) > 0
+        if limiter is None or limiter.room(self._scheduler.now_ms()) > 0:
+            return True
+        resumable = self._limits.resumable(limiter)
+        return resumable is not None and resumable.has(request.offered, request.tasks)
 
     def bind(self, now_ms: int, room: int) -> Iterator[tuple[Claim, int, Proposer]]:
         """Yield one operation per claim for one entry, with at most `room` executions in total.
@@ -232,8 +235,14 @@ class ClaimMatcher:
             sets = self._ready.sets_of(queue)
             waiter = self.waiters.first(queue, sets)
             allowed = self._settings.max_executions_per_claim
+            only_resumptions = False
             if limiter is not None and waiter is not None:
-                allowed = min(allowed, self._limits.room(limiter, now_ms))
+                capacity = self._limits.room(limiter, now_ms)
+                if not capacity and (resumable := self._limits.resumable(limiter)) is not None:
+                    sets, only_resumptions = resumable, True
+                    waiter = self.waiters.first_without_index(queue, sets)
+                    capacity = limiter.room_for_resumptions()
+                allowed = min(allowed, capacity)
             if sets is None or waiter is None or not allowed:
                 del self._matched[queue]
                 continue
@@ -262,7 +271,9 @@ class ClaimMatcher:
                 taken = self._ready.take(queue, min(most, left), offered, tasks)
                 left -= len(taken)
             else:
-                taken, looked = self._limits.take(limiter, min(most, left), left, offered, tasks)
+                taken, looked = self._limits.take(
+                    limiter, min(most, left), left, offered, tasks, only_resumptions
+                )
                 left -= looked
             if queue in self._ready.without_room.gates:
                 taken = self._with_room(queue, taken, limiter)
@@ -441,7 +452,7 @@ class ClaimMatcher:
 
     def _match(self, queue: str) -> None:
         limiter = self._limits.limiter(queue)
-        if limiter is not None and limiter.held:
+        if limiter is not None and limiter.held and self._limits.resumable(limiter) is None:
             return
         if queue not in self._matched:
             self._matched[queue] = None

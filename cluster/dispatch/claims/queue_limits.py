@@ -5,7 +5,8 @@ in flight already count as leased, so that the leader proposes nothing that woul
 
 A queue without capacity is rechecked only when one of its leases ends, a claim in flight fails, its
 settings change, or its rate limit refills. Executions whose key is at its limit move to
-`key_blocked`. Queues without settings have no state here.
+`key_blocked`. At its rate limit, a queue still delivers resumptions. Queues without settings have
+no state here.
 """
 
 # Compiled with mypyc.
@@ -19,14 +20,14 @@ from typing import Final
 
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
-from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
+from timeball.cluster.state.apply.queues import is_resumption, rate_available_at_ms, rate_capacity
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.settings import PAUSED
-from timeball.wheel import Tasks, Timer, TimingWheel
+from timeball.wheel import ReadySets, Tasks, Timer, TimingWheel
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -42,13 +43,22 @@ class QueueLimiter:
         self.queue = queue
         self.bound = 0
         self.bound_by_key: dict[str, int] = {}
+        self._bound_resumptions: set[Execution] = set()
         self.held = False
-        """True while the queue has no capacity. It is not matched until something changes."""
+        """True while nothing may start. Only resumptions are matched until something changes."""
         self.timer: Timer | None = None
         """Fires when the rate limit has capacity again."""
 
     def room(self, now_ms: int) -> int:
         """Return how many executions may be bound now, ignoring concurrency keys."""
+        configured = self._state.configured.get(self.queue)
+        room = self.room_for_resumptions()
+        if configured is not None and configured.settings.rate_limit is not None:
+            room = min(room, rate_capacity(configured, now_ms) - self._bound_starts())
+        return max(room, 0)
+
+    def room_for_resumptions(self) -> int:
+        """Like `room`, without the rate limit."""
         configured = self._state.configured.get(self.queue)
         if configured is None:
             return _UNBOUNDED
@@ -57,8 +67,6 @@ class QueueLimiter:
             return 0
         if settings.max_concurrency:
             room = settings.max_concurrency - self._leased() - self.bound
-        if settings.rate_limit is not None:
-            room = min(room, rate_capacity(configured, now_ms) - self.bound)
         return max(room, 0)
 
     def key_capacity(self, key: str, right: KeyRight) -> int:
@@ -83,11 +91,8 @@ class QueueLimiter:
         configured = self._state.configured.get(self.queue)
         if configured is None or configured.settings.rate_limit is None:
             return None
-        wanted = self.bound + 1
-        if (
-            rate_capacity(configured, now_ms) >= wanted
-            or configured.settings.rate_limit.burst < wanted
-        ):
+        wanted = self._bound_starts() + 1
+        if rate_capacity(configured, now_ms) >= wanted:
             return None
         return rate_available_at_ms(configured, wanted)
 
@@ -102,7 +107,8 @@ class QueueLimiter:
             found.append(HELD_BACK_BY[0])
         if settings.max_concurrency and settings.max_concurrency <= self._leased() + self.bound:
             found.append(HELD_BACK_BY[1])
-        if settings.rate_limit is not None and rate_capacity(configured, now_ms) <= self.bound:
+        starts = self._bound_starts()
+        if settings.rate_limit is not None and rate_capacity(configured, now_ms) <= starts:
             found.append(HELD_BACK_BY[2])
         return found
 
@@ -110,6 +116,8 @@ class QueueLimiter:
         """Count executions that are bound to a claim."""
         for execution in executions:
             self.bound += 1
+            if is_resumption(execution):
+                self._bound_resumptions.add(execution)
             key = execution.job.options.concurrency_key
             if key:
                 add_count(self.bound_by_key, key, 1)
@@ -118,9 +126,13 @@ class QueueLimiter:
         """Stop counting executions as bound. The state counts those that it leased."""
         for execution in executions:
             self.bound -= 1
+            self._bound_resumptions.discard(execution)
             key = execution.job.options.concurrency_key
             if key:
                 add_count(self.bound_by_key, key, -1)
+
+    def _bound_starts(self) -> int:
+        return self.bound - len(self._bound_resumptions)
 
     def _leased(self) -> int:
         counts = self._state.queues.get(self.queue)
@@ -175,22 +187,37 @@ class QueueLimits:
             self._hold(limiter, now_ms)
         return room
 
+    def resumable(self, limiter: QueueLimiter) -> ReadySets[Execution] | None:
+        """Return a queue's ready resumptions, if it has any and its limits allow one."""
+        sets = self._ready.sets_of(limiter.queue, only_resumptions=True)
+        return sets if sets and limiter.room_for_resumptions() else None
+
     def take(
-        self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str], tasks: Tasks
+        self,
+        limiter: QueueLimiter,
+        limit: int,
+        looks: int,
+        offered: frozenset[str],
+        tasks: Tasks,
+        only_resumptions: bool,
     ) -> tuple[list[Execution], int]:
         """Take up to `limit` executions for a claim, examining at most `looks`.
 
         Executions whose key is at its limit are blocked. Also returns how many were examined.
         """
         if not limiter.limits_keys:
-            executions = self._ready.take(limiter.queue, limit, offered, tasks)
+            executions = self._ready.take(
+                limiter.queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
+            )
             limiter.bind(executions)
             return executions, len(executions)
         taken: list[Execution] = []
         looked, free_bytes = 0, MAX_CLAIM_BYTES
         while len(taken) < limit:
             step = min(limit - len(taken), looks - looked)
-            found = self._ready.take(limiter.queue, step, offered, tasks, free_bytes)
+            found = self._ready.take(
+                limiter.queue, step, offered, tasks, free_bytes, only_resumptions
+            )
             if not found:
                 break
             looked += len(found)
@@ -346,6 +373,8 @@ class QueueLimits:
             return
         if not limiter.room(now_ms):
             self._hold(limiter, now_ms)
+            if self.resumable(limiter) is not None:
+                self._on_work_ready(limiter.queue)
             return
         limiter.held = False
         if limiter.timer is not None:

@@ -9,6 +9,7 @@ from typing import Final
 
 from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
+from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -36,6 +37,8 @@ class ReadyWork:
         self.without_room = without_room
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
+        self._resumptions: dict[str, ReadySets[Execution]] = {}
+        """The resumptions of `_queues` once more, for claims on a queue at its rate limit."""
         self._with_large: set[str] = set()
         """The queues that have had a table or a large payload since they were last empty."""
         self.blocked = KeyBlockedSet()
@@ -73,6 +76,11 @@ class ReadyWork:
                 latest_partition = partition = partition_of(key, partitions)
             priority = job.priority if one_shot else definition_of(execution).priority
             queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
+            if is_resumption(execution):
+                if name not in self._resumptions:
+                    self._resumptions[name] = ReadySets(partitions)
+                queue = self._resumptions[name].of(job.options.requires, job.options.task)
+                queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
         return dict.fromkeys((*plain, *demanding)) if demanding else plain
 
     def discard(self, execution: Execution) -> bool:
@@ -85,6 +93,7 @@ class ReadyWork:
         ready = self._queues.get(job.queue)
         if ready is None or not ready.discard(execution, job.options.requires, job.options.task):
             return False
+        _discard_from(self._resumptions.get(job.queue), (execution,))
         self._drop_if_idle(job.queue, ready)
         return True
 
@@ -95,12 +104,13 @@ class ReadyWork:
         offered: frozenset[str] = NOTHING,
         tasks: Tasks = None,
         max_bytes: int = MAX_CLAIM_BYTES,
+        only_resumptions: bool = False,
     ) -> list[Execution]:
         """Remove and return the next executions of a queue for these tags and tasks.
 
         Stops after `limit` executions, or after the one whose payload reaches `max_bytes` in total.
         """
-        ready = self._queues.get(queue)
+        ready = self.sets_of(queue, only_resumptions)
         if ready is None:
             return []
         taken: list[Execution] = []
@@ -115,16 +125,19 @@ class ReadyWork:
             for execution in found:
                 max_bytes -= delivery_bytes(execution)
         self.blocked.left(taken)  # regardless of the current limit on their keys
-        self._drop_if_idle(queue, ready)
+        everything = self._queues[queue]
+        _discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
+        self._drop_if_idle(queue, everything)
         return taken
 
-    def sets_of(self, queue: str) -> ReadySets[Execution] | None:
+    def sets_of(self, queue: str, only_resumptions: bool = False) -> ReadySets[Execution] | None:
         """Return a queue's ready executions without the blocked ones, or None."""
-        return self._queues.get(queue)
+        return (self._resumptions if only_resumptions else self._queues).get(queue)
 
     def clear(self) -> None:
         """Drop everything now, because the garbage collector rarely visits old reference cycles."""
         self._queues.clear()
+        self._resumptions.clear()
         self.blocked = KeyBlockedSet()
         self.without_room.gates.clear()
 
@@ -166,3 +179,10 @@ class ReadyWork:
             self._with_large.discard(name)
         if len(self._queues) > _IDLE_QUEUES_KEPT and not ready:
             del self._queues[name]
+            self._resumptions.pop(name, None)
+
+
+def _discard_from(ready: ReadySets[Execution] | None, executions: Iterable[Execution]) -> None:
+    if ready:
+        for execution in executions:
+            ready.discard(execution, execution.job.options.requires, execution.job.options.task)

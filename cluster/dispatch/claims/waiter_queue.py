@@ -91,6 +91,10 @@ class WaiterQueue:
             return None
         if queue in self._indexes:
             return self._indexes[queue].first(ready)
+        return self.first_without_index(queue, ready)
+
+    def first_without_index(self, queue: str, ready: ReadySets[Execution]) -> Waiter | None:
+        """Like `first`, for a part of the queue's ready work. The index follows only the whole."""
         first: Waiter | None = None
         for waiters in self._queues.get(queue, _NO_GROUPS).values():
             waiter = next(iter(waiters))

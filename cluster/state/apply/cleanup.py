@@ -81,6 +81,7 @@ def _interrupt(store: Store, execution: Execution, table: ExecutionTable) -> Non
         if one.status is CheckpointStatus.PENDING:
             failed = replace(one, status=CheckpointStatus.FAILED, error=_INTERRUPTION)
             tables.settle(store, execution, failed)
+    table.continues = store.level >= feature_levels.FREE_RESUMPTIONS
     execution.attempts_used = 0
     store.retrying.pop(execution, None)
 

@@ -32,7 +32,7 @@ from timeball.cluster.state.apply.executions import (
     lease_execution,
     reschedule,
 )
-from timeball.cluster.state.apply.queues import admit
+from timeball.cluster.state.apply.queues import admit, note_start
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
@@ -161,7 +161,7 @@ def _lease(
         claimed_ms = now_ms
     elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS or execution.suspended:
         return False  # the claim of a suspended one decides deadlines, so it is not leased ahead
-    if store.configured and not admit(store, execution):
+    if store.configured and not admit(store, execution, claimed_ms):
         return False
     lease_execution(store, execution, token)
     execution.attempts_used += 1
@@ -562,6 +562,10 @@ def _close_attempt(
     elif started_ms and store.level >= feature_levels.REPORTED_STARTS:
         # The stored time is that of the first heartbeat, a third of a lease after the start.
         attempt.started_ms = min(max(started_ms, attempt.claimed_ms), attempt.started_ms)
+    if started_ms and store.start_windows:
+        note_start(store, execution, attempt)
+    if execution.table is not None and outcome not in UNCOUNTED:
+        execution.table.continues = False
     return attempt
 
 

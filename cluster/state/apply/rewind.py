@@ -21,6 +21,7 @@ from timeball.cluster.state.apply.notification_rules import rewind_rules
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
+from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.schema.operations import RewindLogTime
 from timeball.cluster.state.store import Store
 
@@ -126,6 +127,9 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
             remembered.since_ms = min(remembered.since_ms, now_ms)
     for queue in store.configured.values():
         queue.charged_ms = min(queue.charged_ms, now_ms)
+        if queue.window is not None:
+            starts = queue.window.stored()
+            queue.window = StartWindow((min(at_ms, now_ms), count) for at_ms, count in starts)
     for worker, (instruction, since_ms) in store.instructions.items():
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
     for key in store.api_keys:  # an expiry is an absolute time, and stays

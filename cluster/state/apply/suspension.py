@@ -77,6 +77,7 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         return
     table = tables.table_of(store, execution)
     table.has_suspended = True
+    table.continues = bool(item.waiting_for) and store.level >= feature_levels.FREE_RESUMPTIONS
     if table.streams is not None:
         _keep_items(store, execution, table.streams, item)
     if item.restart is not None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.settings import QueueSettings
@@ -78,14 +79,16 @@ class QueueCounts:
 class ConfiguredQueue:
     """A queue with non-default settings, with or without jobs.
 
-    `charged` is the rate limit's charge at log time `charged_ms`. Each lease adds `per_ms`, and
-    each millisecond subtracts `executions` (see `queues`).
+    A rate limit without a burst has a `window`. For one with a burst, `charged` is the charge at
+    log time `charged_ms`. Each start adds `per_ms`, and each millisecond subtracts `executions`
+    (see `queues`).
     """
 
     settings: QueueSettings
     version: int
     charged: int = 0
     charged_ms: int = 0
+    window: StartWindow | None = None
 
 
 @dataclass

@@ -36,7 +36,7 @@ TABLE_BYTES: Final = 1_500
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
-_LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS = 11, 14, 20
+_LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
 _PENDING: Final = CheckpointStatus.PENDING
 
 
@@ -100,6 +100,8 @@ class ExecutionTable:
         self.failure_reported = False
         """It is dead, and its parent was still there to handle that."""
         self.streams: Streams | None = None
+        self.continues = False
+        """Its next or current lease goes on after a wait or a cancellation, so it is no start."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -125,6 +127,7 @@ class ExecutionTable:
             self.key_lender,
             self.failure_reported,
             None if self.streams is None else self.streams.stored(),
+            self.continues,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -132,8 +135,10 @@ class ExecutionTable:
         generation, checkpoints, *rest = astuple(self.stored())
         checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
         fields = (generation, checkpoints, *rest)
-        if self.streams is not None:
+        if self.continues:
             return fields
+        if self.streams is not None:
+            return fields[:_LEVEL_12_FIELDS]
         if any(fields[_LEVEL_9_FIELDS:]):
             return fields[:_LEVEL_10_FIELDS]
         is_level_9 = self.debt or self.queues or self.scope
@@ -160,6 +165,7 @@ class ExecutionTable:
         table.holds_key, table.key_lender = record.holds_key, record.key_lender
         table.failure_reported = record.failure_reported
         table.streams = None if record.streams is None else Streams(record.streams)
+        table.continues = record.continues
         return table
 
     def rewind(self, now_ms: int) -> None:

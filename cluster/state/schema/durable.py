@@ -164,6 +164,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key_lender: tuple[int, int] | None = None
     failure_reported: bool = False
     streams: StreamsRecord | None = None  # feature level 12
+    continues: bool = False  # feature level 13
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -77,3 +77,6 @@ SERVED_QUEUES: Final = 11  # those that have ever had a worker
 LARGE_VALUES: Final = 12  # of up to 1 MiB, and 16 MiB in the table of an execution
 STREAMS: Final = 12
 REPLACED_CHILDREN: Final = 12  # the death of one is not counted as that of its successor
+
+RATE_WINDOWS: Final = 13  # a rate limit without a burst holds in every period
+FREE_RESUMPTIONS: Final = 13  # a rate limit does not count them

@@ -966,6 +966,11 @@ class DeclareQueue(AdminOperation, frozen=True, tag=71):
     expected: QueueSettings  # the declared limits that the leader saw
     force: bool = False
 
+    def required_level(self) -> int:
+        """Return the level that its rate limit needs."""
+        rate = self.limits.rate_limit
+        return feature_levels.RATE_WINDOWS if rate is not None and rate.is_window else self.LEVEL
+
 
 class ServeQueues(Operation, frozen=True, tag=72):
     """Remember that these queues have had a worker. Result: None."""

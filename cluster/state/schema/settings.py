@@ -45,11 +45,19 @@ ACTIVE, PAUSED, DRAINING = QUEUE_STATES = ("active", "paused", "draining")
 
 
 class RateLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A token bucket: `executions` leases per `per_ms` of log time, in bursts of up to `burst`."""
+    """At most `executions` starts in any `per_ms` of log time, if `burst` is 0 (feature level 13).
+
+    Otherwise a token bucket: that many on average, and up to `burst` at once.
+    """
 
     executions: int
     per_ms: int
     burst: int
+
+    @property
+    def is_window(self) -> bool:
+        """Whether it is a limit without a burst."""
+        return self.executions > 0 and self.burst == 0
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -100,7 +108,9 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_bytes: int = -1
 
     def required_level(self) -> int:
-        """Return the level of quotas or of archive limits, if the change sets them."""
+        """Return the level of the newest setting that the change has."""
+        if self.rate_limit is not None and self.rate_limit.is_window:
+            return feature_levels.RATE_WINDOWS
         if not self.max_pending == self.max_bytes == -1:
             return feature_levels.QUEUE_QUOTAS
         if not self.archive_keep_ms == self.archive_max_bytes == -1:

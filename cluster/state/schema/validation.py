@@ -112,7 +112,7 @@ def _is_rate(rate: RateLimit) -> bool:
     return (
         0 < rate.executions <= limits.MAX_RATE
         and 0 < rate.per_ms <= limits.MAX_RATE_PERIOD_MS
-        and 0 < rate.burst <= limits.MAX_RATE
+        and 0 <= rate.burst <= limits.MAX_RATE
     )
 
 

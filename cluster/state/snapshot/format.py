@@ -76,6 +76,7 @@ class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     version: int
     charged: int
     charged_ms: int
+    starts: list[tuple[int, int]] | None = None  # feature level 13; see `StartWindow`
 
 
 class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

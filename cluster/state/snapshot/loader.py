@@ -30,6 +30,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
@@ -257,6 +258,9 @@ class SnapshotLoader(JobLoader):
         configured = ConfiguredQueue(
             record.settings, record.version, record.charged, record.charged_ms
         )
+        if record.starts is not None:
+            configured.window = StartWindow(record.starts)
+            store.start_windows += 1
         if (
             record.name in store.configured
             or record.settings == DEFAULT_QUEUE_SETTINGS

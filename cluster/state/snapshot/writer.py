@@ -35,6 +35,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     MergedKey,
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
+from timeball.cluster.state.model.counts import ConfiguredQueue
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -104,6 +105,11 @@ def _claim_fields(claim: RememberedClaim) -> tuple[Any, ...]:
     return claim.key, claim.since_ms, claim.numbers()
 
 
+def _configured_fields(name: str, queue: ConfiguredQueue) -> tuple[Any, ...]:
+    fields = (name, queue.settings.stored(), queue.version, queue.charged, queue.charged_ms)
+    return fields if queue.window is None else (*fields, queue.window.stored())
+
+
 def _sections_before_jobs(store: Store) -> _Sections:
     return {
         sections.QUEUES: [
@@ -117,10 +123,7 @@ def _sections_before_jobs(store: Store) -> _Sections:
             )
             for q in store.queues.values()
         ],
-        sections.CONFIGURED: [
-            (name, one.settings.stored(), one.version, one.charged, one.charged_ms)
-            for name, one in store.configured.items()
-        ],
+        sections.CONFIGURED: [_configured_fields(*each) for each in store.configured.items()],
         sections.INSTRUCTED: [(name, *fields) for name, fields in store.instructions.items()],
     }
 

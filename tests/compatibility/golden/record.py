@@ -273,7 +273,7 @@ class Recorder:
 
     def record_declared_queues(self, count: int) -> None:
         """Append entries in which code and operators change the same queues."""
-        rng, rate = self.rng, RateLimit(5, 1_000, 3)
+        rng, rate = self.rng, RateLimit(5, 1_000, 0)
         for _ in range(count):
             queue = rng.choice(["é", "mail", "none yet"])
             known = self.machine.declarations.queues.get(queue)
@@ -292,6 +292,7 @@ class Recorder:
         def append(operation: AnyOperation) -> None:
             self.apply(self.entries[-1][0] + 1, [operation])
 
+        append(SetBudget(Budget()))
         append(CreateJobs("", [NewJob("large", blob(rng, size))]))
         (execution,) = self.machine.list_executions(queue="large", limit=1).items
         append(Claim("w0", "", 5_000, [(execution.job.id, execution.nominal_ms)]))
@@ -621,7 +622,7 @@ class Recorder:
             rng.choice(["active", "active", "active", "paused", "draining"]),
             rng.choice([-1, 0, 5]),
             rng.choice([-1, 0, 1]),
-            rng.choice([None, RateLimit(0, 0, 0), RateLimit(5, 1_000, 3)]),
+            rng.choice([None, RateLimit(0, 0, 0), RateLimit(5, 1_000, rng.choice([0, 3, 5]))]),
         )
         if self.machine.level >= feature_levels.ARCHIVE_LIMITS:
             keep_ms, max_bytes = rng.choice([-1, 0, 60_000]), rng.choice([-1, 0, 1_000_000])

@@ -20,7 +20,7 @@ LIMITS = (
         "state-ignores-queue-limits",
         "The state machine enforces queue settings, whichever node leads.",
         f"{LEASES}::_lease",
-        "if store.configured and not admit(store, execution):",
+        "if store.configured and not admit(store, execution, claimed_ms):",
         "if False:",
         [BY_COUNT, BY_KEY, "test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
@@ -90,7 +90,40 @@ LIMITS = (
     ),
 )
 
+WINDOW = "cluster/state/model/start_window.py::StartWindow"
 RATES = (
+    Mutant(
+        "the-window-counts-nothing",
+        "No period has more starts than a rate limit without a burst allows.",
+        f"{QUEUES}::admit",
+        "configured.window.add_leases(rate, now_ms, claimed_ms, 1)",
+        "pass",
+        ["test_no_period_has_more_starts_than_the_limit"],
+    ),
+    Mutant(
+        "a-change-empties-the-window",
+        "A changed rate limit counts the earlier starts.",
+        f"{QUEUES}::_carry_over",
+        "after.window = before.window",
+        "pass",
+        ["test_changed_limit_counts_the_earlier_starts"],
+    ),
+    Mutant(
+        "late-starts-count-from-their-lease",
+        "A start counts from the time that its worker reports.",
+        f"{WINDOW}.move_start",
+        "_rounded_up(rate, started_ms)",
+        "expected_ms",
+        ["test_start_counts_from_the_time_that_its_worker_reports"],
+    ),
+    Mutant(
+        "retries-pass-as-resumptions",
+        "The retry of a resumed execution counts against the rate limit.",
+        "cluster/state/apply/leases.py::_close_attempt",
+        "execution.table.continues = False",
+        "pass",
+        ["test_running_the_function_again_is_a_start"],
+    ),
     Mutant(
         "leases-charge-nothing",
         "Each lease is charged to the rate limit.",
@@ -174,7 +207,7 @@ DISPATCH = (
     Mutant(
         "uncommitted-claims-are-not-counted",
         "Executions bound to uncommitted claims count as leased.",
-        f"{QUEUE_LIMITS}::QueueLimiter.room",
+        f"{QUEUE_LIMITS}::QueueLimiter.room_for_resumptions",
         "self._leased() - self.bound",
         "self._leased()",
         ["test_uncommitted_claims_count_toward_max_concurrency", RANDOM],
@@ -231,8 +264,8 @@ DISPATCH = (
         "a-held-queue-wakes-the-log",
         "Executions that a queue holds back cause no log activity.",
         f"{CLAIMS}::ClaimMatcher._match",
-        "if limiter is not None and limiter.held:",
-        "if False:",
+        "limiter.held and",
+        "False and",
         ["test_jobs_in_a_paused_queue_cause_no_log_activity"],
     ),
     Mutant(

@@ -59,8 +59,8 @@ RULES = (
         "task-holds-a-concurrency-key",
         "An execution that no worker can run does not block the others of its key.",
         f"{CLAIMS}/key_blocked.py::KeyBlockedSet.put",
-        "(job.options.task, job",
-        '("", job',
+        "job.options.task,",
+        '"",',
         ["test_an_unknown_task_does_not_hold_a_concurrency_key"],
     ),
     Mutant(

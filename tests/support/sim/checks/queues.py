@@ -6,6 +6,7 @@ The checker uses the leases in a node's state after each entry, not the node's c
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -16,8 +17,9 @@ from support.sim.clients.base import Client, Environment
 from support.sim.limits import Quota
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.settings import RateLimit
 
 QUEUES = ("even", "odd")
 MEAN_PAUSE_S = 1.2
@@ -46,12 +48,13 @@ class Operator(Client):
 
     def _settings(self) -> messages.QueueSettings:
         rng = self.rng
-        rate = messages.RateLimit(executions=rng.choice([5, 20]), per_ms=1_000, burst=3)
+        burst = rng.choice([None, None, 3])
+        rate = messages.RateLimit(executions=rng.choice([5, 20]), per_ms=1_000, burst=burst)
         return messages.QueueSettings(
             state=rng.choice(["active", "active", "active", "paused"]),
             max_concurrency=rng.choice([None, None, 1, 2, 4]),
             max_concurrency_per_key=rng.choice([None, 1, 1, 2]),
-            rate_limit=rng.choice([None, None, rate]),
+            rate_limit=rng.choice([None, rate]),
         )
 
     async def _put(self, queue: str, settings: messages.QueueSettings) -> bool:
@@ -82,7 +85,9 @@ class LimitsChecker:
         self.examined = 0
         """Leases granted in queues with settings."""
         self._granted: defaultdict[str, list[int]] = defaultdict(list)
-        """Log times of the leases since each queue's settings last changed."""
+        """Log times of each queue's starts since its settings changed, or it has had a window."""
+        self._with_window: set[str] = set()
+        self._changes = 0
 
     def find_violations(
         self, state: StateMachine, index: int, applied: ApplyResult
@@ -91,8 +96,7 @@ class LimitsChecker:
 
         A queue whose settings this entry changed is skipped, because existing leases continue.
         """
-        for queue in applied.queues:
-            self._granted.pop(queue, None)
+        self._follow_changes(state, list(applied.queues))
         granted: defaultdict[str, list[Execution]] = defaultdict(list)
         for token, execution in state.leased.items():
             if token // NUMBERED_PER_ENTRY == index:
@@ -102,6 +106,20 @@ class LimitsChecker:
                 self.examined += len(new)
                 for complaint in self._judge(state, queue, new):
                     yield f"limits: {queue}: {complaint}"
+
+    def _follow_changes(self, state: StateMachine, queues: list[str]) -> None:
+        """Forget the starts of changed queues. A window must also hold across its change."""
+        if state.counters.configured - self._changes != len(set(queues)):
+            self._granted.clear()  # a snapshot, or several changes of one queue, may hide a gap
+        self._changes = state.counters.configured
+        had_window = self._with_window
+        self._with_window = {
+            name
+            for name, queue in state.configured.items()
+            if (rate := queue.settings.rate_limit) and not rate.burst
+        }
+        for queue in set(queues) - (had_window & self._with_window):
+            self._granted.pop(queue, None)
 
     def _judge(self, state: StateMachine, queue: str, new: list[Execution]) -> Iterator[str]:
         settings = state.configured[queue].settings
@@ -116,11 +134,23 @@ class LimitsChecker:
             if 0 < most < keys[key]:
                 yield f"{keys[key]} of key {key} are leased, and {most} may be"
         rate = settings.rate_limit
-        if rate is not None:
+        if rate is not None and (starts := sum(map(_is_start, new))):
             times = self._granted[queue]
-            times += [state.log_time_ms] * len(new)
+            times += [state.log_time_ms] * starts
             for at, since_ms in enumerate(times):
-                grown = (state.log_time_ms - since_ms) * rate.executions / rate.per_ms
-                if len(times) - at > rate.burst + grown:
-                    yield f"{len(times) - at} are handed out in {state.log_time_ms - since_ms} ms"
+                passed_ms = max(state.log_time_ms - since_ms, 0)
+                if len(times) - at > _most_starts(rate, passed_ms):
+                    yield f"{len(times) - at} start in {passed_ms} ms"
                     break
+
+
+def _is_start(execution: Execution) -> bool:
+    """Judge by the attempts, not by the flag that the limit itself uses."""
+    earlier = [one for one in execution.attempts[:-1] if one.outcome is not Outcome.RELEASED]
+    return not (execution.cleans_up or (earlier and earlier[-1].outcome is Outcome.SUSPENDED))
+
+
+def _most_starts(rate: RateLimit, passed_ms: int) -> float:
+    if rate.burst:
+        return rate.burst + passed_ms * rate.executions / rate.per_ms
+    return rate.executions if passed_ms < rate.per_ms else math.inf

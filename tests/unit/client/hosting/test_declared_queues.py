@@ -97,7 +97,7 @@ async def test_every_limit_reaches_the_cluster():
         await cluster.advance()
         queue = await cluster.client().queue("imports")
     assert {name: getattr(queue, name) for name in numbers} == numbers
-    assert queue.rate_limit == RateLimit(executions=5, per_ms=60_000, burst=5)
+    assert queue.rate_limit == RateLimit(executions=5, per_ms=60_000)
     assert (queue.archive_keep_ms, queue.declared_by, queue.overridden) == (86_400_000, "shop", ())
 
 

@@ -10,6 +10,7 @@ import pytest
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.apply.queues import rate_capacity
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -19,6 +20,7 @@ from timeball.cluster.state.schema.operations import (
     Fail,
     Failure,
     NewJob,
+    RaiseLevel,
     Release,
     Succeed,
     Success,
@@ -326,6 +328,21 @@ async def test_rate_limited_queue_wakes_only_when_a_token_is_available(world):
     await world.pass_ms(10_000)
     assert got(tasks[2]) == holds[2:]
     assert world.seen.refused == 0
+
+
+async def test_rate_window_survives_a_leader_change(world):
+    await world.write(RaiseLevel(world.state.level, feature_levels.RATE_WINDOWS))
+    await configure(world, rate_limit=RateLimit(2, 10_000, 0))
+    for _ in range(5):
+        await create_in_order(world)
+    assert len(await world.claim(n=9)) == 2
+    await world.lose_leadership()
+    await world.lead(2)
+    task = world.start_claim(n=9)
+    await world.pass_ms(9_900)
+    assert not task.done()
+    await world.pass_ms(200)
+    assert (len(got(task)), world.seen.refused) == (2, 0)
 
 
 async def test_rate_limit_bucket_survives_a_leader_change(world):

@@ -312,7 +312,7 @@ def test_queue_settings_outlive_the_jobs_of_the_queue(log):
         {"rate_limit": RateLimit(-1, 1, 1)},
         {"rate_limit": RateLimit(1, 0, 1)},
         {"rate_limit": RateLimit(1, limits.MAX_RATE_PERIOD_MS + 1, 1)},
-        {"rate_limit": RateLimit(1, 1, 0)},
+        {"rate_limit": RateLimit(1, 1, -1)},
         {"rate_limit": RateLimit(1, 1, limits.MAX_RATE + 1)},
     ],
 )

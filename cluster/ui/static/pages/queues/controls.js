@@ -58,7 +58,6 @@ function editDialog(queue) {
     return `Saved the limits of queue ${name}.`;
   }
   const limit = { type: "number", min: 1, max: 1_000_000, placeholder: "No limit" };
-  const burst = rate?.burst === rate?.executions ? null : rate?.burst;
   return formDialog(
     { title: `Limits of queue ${name}`, confirm: "Save", submit },
     html`
@@ -70,10 +69,10 @@ function editDialog(queue) {
         ${field("Rate limit", "executions", rate?.executions, limit)}
         ${durationField("Per", "per", rate?.per_ms ?? 1_000)}
       </div>
-      ${field("Burst", "burst", burst, {
+      ${field("Burst", "burst", rate?.burst, {
         ...limit,
-        placeholder: "Same as the rate limit",
-        hint: "The most executions that start at once after an idle period.",
+        placeholder: "None: no period exceeds the limit",
+        hint: "Makes the rate an average, with up to this many at once after an idle period.",
       })}
       ${durationField("Keep history for (empty: the default)", "keep", queue.archive_keep_ms, DAY)}`,
   );

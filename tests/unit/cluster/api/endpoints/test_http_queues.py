@@ -66,7 +66,7 @@ async def test_queue_patch_changes_the_given_fields_and_null_removes_a_limit(api
     limit = {"executions": 10, "per_ms": 500}
     reply = await patch(api, {"max_concurrency": 4, "rate_limit": limit})
     assert (reply.status, reply.headers["ETag"]) == (200, '"1"')
-    assert reply.body["rate_limit"] == {**limit, "burst": 10}, "the burst defaults to the rate"
+    assert reply.body["rate_limit"] == {**limit, "burst": 10}, "until the level has rate windows"
     await patch(api, {"max_concurrency_per_key": 2, "state": "paused"})
     reply = await patch(api, {"max_concurrency": None, "rate_limit": None})
     assert reply.body == {

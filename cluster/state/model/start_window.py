@@ -1,0 +1,100 @@
+"""The recent starts of a rate limit without a burst, which no period may have too many of.
+
+A start is counted at its lease, a little later than the worker could begin, because the delivery
+takes time. When the worker reports the real time, the start moves there. Otherwise a slow first
+delivery and a quick later one would bring two batches closer together than the period.
+
+A limit of more than `_SLOTS` executions rounds times up to that part of its period. This bounds the
+memory, never allows more, and costs less than 1 % of the rate.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from typing import Final
+
+from timeball.cluster.state.schema.settings import RateLimit
+
+_SLOTS: Final = 128
+WINDOW_BYTES: Final = 64 * _SLOTS
+"""What a window is charged for in the memory budget, so that counting a start needs no room."""
+_DELIVERY_MS: Final = 50
+"""The time allowed from a lease to its start, but at most 1 % of the period."""
+
+
+class StartWindow:
+    """Counts starts by log time. The limit is an argument, so the counts survive its change."""
+
+    def __init__(self, starts: Iterable[tuple[int, int]] = ()) -> None:
+        """`starts` has (log time, count) pairs."""
+        self._times: list[int] = []
+        self._counts: list[int] = []
+        self._total = 0
+        for at_ms, count in starts:
+            self._add(at_ms, count)
+
+    def stored(self) -> list[tuple[int, int]]:
+        """Return the (log time, count) pairs, oldest first."""
+        return list(zip(self._times, self._counts, strict=True))
+
+    def used(self, rate: RateLimit, now_ms: int) -> int:
+        """Count the starts that are less than a period old."""
+        return self._total - sum(self._counts[: self._expired(rate, now_ms)])
+
+    def available_at_ms(self, rate: RateLimit, wanted: int) -> int:
+        """Return when `wanted` further starts fit, which must not be more than the limit."""
+        excess, at_ms = self._total + wanted - rate.executions, 0
+        for place, count in enumerate(self._counts):
+            if excess <= 0:
+                break
+            excess -= count
+            at_ms = self._times[place] + rate.per_ms
+        return at_ms
+
+    def add_leases(self, rate: RateLimit, now_ms: int, claimed_ms: int, count: int) -> None:
+        """Count leases that may start from `claimed_ms` on, and forget the expired starts."""
+        if expired := self._expired(rate, now_ms):
+            self._total -= sum(self._counts[:expired])
+            del self._times[:expired]
+            del self._counts[:expired]
+        self._add(_expected_start_ms(rate, claimed_ms), count)
+
+    def move_start(self, rate: RateLimit, now_ms: int, claimed_ms: int, started_ms: int) -> None:
+        """Count a lease at the time at which it really started."""
+        expected_ms = _expected_start_ms(rate, claimed_ms)
+        place = bisect_left(self._times, expected_ms)
+        if place < len(self._times) and self._times[place] == expected_ms:
+            self._total -= 1
+            self._counts[place] -= 1
+            if not self._counts[place]:
+                del self._times[place]
+                del self._counts[place]
+        elif expected_ms + rate.per_ms > now_ms:
+            return  # it was leased under another limit, and stays as it was counted
+        if started_ms + rate.per_ms > now_ms:
+            self._add(_rounded_up(rate, started_ms), 1)
+
+    def _expired(self, rate: RateLimit, now_ms: int) -> int:
+        """Count the leading times that are at least a period old."""
+        return bisect_left(self._times, now_ms - rate.per_ms + 1)
+
+    def _add(self, at_ms: int, count: int) -> None:
+        place = bisect_left(self._times, at_ms)
+        if place < len(self._times) and self._times[place] == at_ms:
+            self._counts[place] += count
+        else:
+            self._times.insert(place, at_ms)
+            self._counts.insert(place, count)
+        self._total += count
+
+
+def _expected_start_ms(rate: RateLimit, claimed_ms: int) -> int:
+    return _rounded_up(rate, claimed_ms + min(_DELIVERY_MS, rate.per_ms // 100))
+
+
+def _rounded_up(rate: RateLimit, at_ms: int) -> int:
+    slot_ms = 1 if rate.executions <= _SLOTS else -(-rate.per_ms // _SLOTS)
+    return -(-at_ms // slot_ms) * slot_ms
