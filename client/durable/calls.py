@@ -10,9 +10,10 @@ import copy
 import functools
 import inspect
 import os
+import re
 import uuid
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
@@ -35,11 +36,18 @@ from timeball.client.durable.errors import (
     ReceiveTimeout,
 )
 from timeball.client.durable.handles import has_handles, with_handles, without_handles
-from timeball.client.handlers.durable_methods import warn_if_meant_as_seconds
+from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
 from timeball.client.hooks.registry import call_blocking
-from timeball.client.messages import MAX_DELAY_MS, Checkpoint, CheckpointKind, NewJob, split_result
+from timeball.client.messages import (
+    MAX_DELAY_MS,
+    STREAM_NAME,
+    Checkpoint,
+    CheckpointKind,
+    NewJob,
+    split_result,
+)
 from timeball.client.times import Duration, caller_level, duration_ms, instant
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import hash_of_call, hash_of_job
@@ -54,6 +62,7 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _PROBABLY_SECONDS = 60
 """A float below this is what one would pass to `asyncio.sleep`."""
 _MAX_THREADS = 1_000
+_is_stream_name = re.compile(STREAM_NAME).fullmatch
 
 
 class DurableCall:
@@ -65,6 +74,8 @@ class DurableCall:
     repeats = ""
     """The name of the failed call that this one tries again, and whose key it shares."""
     call_hash = 0
+    shared_streams: dict[str, str] | None = None
+    """The streams of a child that its parent gets too, with their names in the parent."""
 
     def __init__(self, given_name: str) -> None:
         self.given_name = given_name
@@ -217,8 +228,11 @@ class ChildCall(DurableCall):
 
     kind = "call"
 
-    def __init__(self, name: str, job: Step[Any] | NewJob, inherit: bool = False) -> None:
+    def __init__(
+        self, name: str, job: Step[Any] | NewJob, inherit: bool = False, streams: StreamNames = ()
+    ) -> None:
         super().__init__(name)
+        self.shared_streams = _shared(streams) or None
         self._inherit = inherit
         self._call = as_call(job)
         self._decode = job._decode if isinstance(job, Step) else None
@@ -234,7 +248,8 @@ class ChildCall(DurableCall):
         return self.poll()
 
     def poll(self) -> Fields:
-        return {"job": msgspec.Raw(encode_request(self._job)), "inherit": self._inherit}
+        job = msgspec.Raw(encode_request(self._job))
+        return {"job": job, "inherit": self._inherit, "streams": self.shared_streams}
 
     def result(self, stored: Checkpoint) -> Any:
         if stored.error is not None:
@@ -253,6 +268,26 @@ CALLS: dict[CheckpointKind, Callable[..., DurableCall]] = {
 def digest_of(name: str) -> str:
     """Shorten a name, which may be too long for a prefix and may need quotes in a shell."""
     return uuid.uuid5(uuid.NAMESPACE_URL, name).hex[:12]
+
+
+def _shared(streams: StreamNames) -> dict[str, str]:
+    if isinstance(streams, str):
+        raise TypeError(f"streams is a list of names, such as [{streams!r:.80}], or a dict")
+    names = dict(streams) if isinstance(streams, Mapping) else {name: name for name in streams}
+    for name in (*names, *names.values()):
+        check_stream_name(name)
+    if len(set(names.values())) < len(names):
+        raise ValueError("streams: give each of the child's streams a name of its own")
+    return names
+
+
+def check_stream_name(name: object) -> None:
+    """Raise ValueError unless a stream can have this name."""
+    if not (isinstance(name, str) and _is_stream_name(name)):
+        raise ValueError(
+            "the name of a stream has 1 to 100 letters, digits and characters of '_.:-', and "
+            f"starts with a letter or digit; got {name!r:.80}"
+        )
 
 
 def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> ValueType:

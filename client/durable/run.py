@@ -124,7 +124,7 @@ class DurableRun:
                 self._changes.note_call(call)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
-        self._table.streams.note_call(call.name)
+        self._table.streams.note_call(call)
         self._raised.note_call(branch)
         self._reactions.note_call(call.name)
         self._cleanup.note_call(call, blocking, self._has_stored_end)
@@ -173,9 +173,7 @@ class DurableRun:
 
     def write(self, stream: str, value: Any, value_type: Any) -> None:
         """Append to a stream."""
-        inside = INSIDE.get()
-        checkpoint = inside[1] if inside is not None and inside[0] is self else ""
-        self._table.streams.write(stream, value, value_type, checkpoint)
+        self._table.streams.write(stream, value, value_type)
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -303,6 +301,7 @@ class DurableRun:
 
     async def _perform(self, call: DurableCall, blocking: bool) -> Any:
         await self._finish([call], blocking)
+        self._table.streams.note_outcome(call)
         stored = self._table.stored[call.name]
         if _is_error(stored):
             self._raise_stored(call, stored)
@@ -378,6 +377,8 @@ class DurableRun:
                     self._note_unfinished(call, error, task)
                 if isinstance(error, Exception):
                     await self._mark_tried(calls[0], blocking)
+                if not self._context.is_interrupted:
+                    table.streams.note_failure(calls)
             raise
         finally:
             for call in calls:
@@ -474,11 +475,13 @@ class DurableRun:
         if error is not None:
             self._decision.fail(error)
         self._warn_of_unreached()
+        self._table.streams.discard_unfinished()
 
     def _warn_of_unreached(self) -> None:
         # A branch may be cancelled before it has caught up.
         if not (self._interruptions.unreached or self._cleanup.is_due):
             self._changes.warn_of_unreached()
+            self._table.streams.end_replay()
 
     def _has_stored_end(self, name: str) -> bool:
         """Whether a replay would end this call without a value too."""
@@ -554,14 +557,13 @@ class DurableRun:
         return sys.exception() is None and not (blocking and django_transactions())
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
-        self._table.streams.begin(call)
         outer = INSIDE.set((self, call.repeats or call.name))
         try:
-            fields = await call.create(blocking)
+            with self._table.streams.creating(call):
+                fields = await call.create(blocking)
         except CheckpointError as error:
             self._decision.fail(error)
         finally:
-            self._table.streams.running.pop(call.name, None)
             with suppress(ValueError):  # an abandoned coroutine is closed in another context
                 INSIDE.reset(outer)
         if call.kind == "value":

@@ -3,32 +3,41 @@
 One append is in flight, so a lone item waits for nothing and batches grow with the round trip.
 
     source       who writes                          in a later run
-    "name"       the function of that checkpoint     discarded if the function runs again
-    "$name"      the task, after that durable call   as many writes as are stored are skipped
+    "name"       the function of that checkpoint     discarded if the function runs again or fails
+    "$name"      the task, after that durable call   its repeats are skipped; see `repeats`
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
 from timeball.client import messages
 from timeball.client.api.sync_client import run_sync
-from timeball.client.durable.calls import DurableCall
+from timeball.client.durable.branches import current_branch
+from timeball.client.durable.calls import DurableCall, check_stream_name
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.repeats import Repeats
 from timeball.client.durable.writers import Writer
 from timeball.client.errors import Conflict, InvalidRequest, LeaseLost, TooLarge
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
-from timeball.client.messages import CheckpointResult, CheckpointWrite, StreamAppend, StreamItem
+from timeball.client.messages import (
+    CheckpointKind,
+    CheckpointResult,
+    CheckpointWrite,
+    StreamAppend,
+    StreamItem,
+)
 from timeball.client.running import EXECUTION
 from timeball.client.transport.flow import encode_request
 from timeball.client.transport.scopes import current_loop
@@ -39,10 +48,13 @@ T = TypeVar("T")
 
 _BATCH_BYTES = 96 * 1024
 _MAX_DISCARDS = 100
-_is_name = re.compile(messages.STREAM_NAME).fullmatch
 
 _AFTER: ContextVar[tuple[object, str]] = ContextVar("timeball_after", default=(None, ""))
 """The call of the handler, and the latest durable call of this branch of it."""
+_FUNCTION: ContextVar[tuple[StreamWriter | None, DurableCall | None]] = ContextVar(
+    "timeball_function", default=(None, None)
+)
+"""The call whose function is running in this context, and the writer of its lease."""
 
 
 class StreamWriter:
@@ -52,20 +64,34 @@ class StreamWriter:
         self._writer = writer
         self._context = context
         self._decision = decision
-        self._stored: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        """The items of each source in each stream, including the unsent ones."""
-        delivered = context.delivery.durable
-        for source, stream, count in delivered.written if delivered else ():
-            self._stored[source][stream] = count
+        self._own: defaultdict[str, defaultdict[str, Repeats]] = defaultdict(
+            partial(defaultdict, Repeats)
+        )
+        """The task's own items by source and stream, including the unsent ones."""
+        self._with_items: set[str] = set()
+        """The calls whose function or child has items."""
+        if (delivered := context.delivery.durable) is not None:
+            digests = delivered.digests or [""] * len(delivered.written)
+            for (source, stream, count), digest in zip(delivered.written, digests, strict=True):
+                if source.startswith("$"):
+                    self._own[source][stream] = Repeats(count, digest)
+                else:
+                    self._with_items.add(source)
         self._handler_call = object()
-        self._reached: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        """The writes that this call of the handler has made outside checkpoints."""
+        self._reached: set[str] = set()
+        """The sources under which this call of the handler has written outside checkpoints."""
         self._unkept: dict[str, None] = {}
         """The sources among those that have added items since the last checkpoint."""
+        self._begun = 0
+        self._begun_before: dict[str, int] = {}
+        """How many functions have begun, and how many had when each own source was reached."""
         self._shares: defaultdict[str, float] = defaultdict(float)
         """What each source has queued, as its share of the items plus its share of the bytes."""
-        self.running: dict[str, str] = {}
-        """The source of each call whose function is running."""
+        self._running: dict[str, DurableCall] = {}
+        self._may_write: dict[str, DurableCall] = {}
+        """By name, the calls whose function has begun, unless they have failed."""
+        self._failed: dict[str, CheckpointKind] = {}
+        """The calls that have raised or were cancelled. Their items go when the task goes on."""
         self._lock = threading.RLock()
         self._unsent: deque[StreamItem | str] = deque()
         """Items, and the sources whose items are discarded."""
@@ -79,72 +105,144 @@ class StreamWriter:
         """Whether the cluster has stored everything."""
         return self._acknowledged == self._queued
 
-    def note_call(self, name: str) -> None:
+    def note_call(self, call: DurableCall) -> None:
         """Record that the current branch makes a durable call."""
-        _AFTER.set((self._handler_call, name))
+        _AFTER.set((self._handler_call, call.name))
+        self.note_outcome(call)
+        if call.name in self._decision.stored:  # an older worker's items are under the first name
+            self._with_items.discard(call.repeats)
 
-    def write(self, stream: str, value: Any, value_type: Any, checkpoint: str) -> None:
-        """Append an item, unless an earlier run has. `checkpoint` is "" in the task itself."""
-        if not (isinstance(stream, str) and _is_name(stream)):
-            raise ValueError(
-                "the name of a stream has 1 to 100 letters, digits and characters of '_.:-', and "
-                f"starts with a letter or digit; got {stream!r:.80}"
-            )
+    def note_outcome(self, call: DurableCall) -> None:
+        """Record that the task gets the outcome of a call."""
+        self._begun_before[f"${call.name}"] = self._begun
+
+    def note_failure(self, calls: Iterable[DurableCall]) -> None:
+        """Record that calls have ended without an outcome. Their threads may still be writing."""
+        with self._lock:
+            for call in calls:
+                self.note_outcome(call)
+                self._may_write.pop(call.name, None)
+                if call.shared_streams:
+                    self._with_items.add(call.name)
+                if call.name in self._with_items:
+                    self._failed[call.name] = call.kind
+
+    def write(self, stream: str, value: Any, value_type: Any) -> None:
+        """Append an item, unless an earlier run has."""
+        check_stream_name(stream)
         try:
             packed = _pack(value, value_type)
         except InvalidRequest as error:
             self._decision.fail(f"an item of stream {stream!r} cannot be stored: {error}")
         self._context.raise_if_lost()
-        if not checkpoint and EXECUTION.get(None) is None:
-            checkpoint = self._only_running()
-        if not checkpoint and self._decision.suspension is not None:
+        writer, call = _FUNCTION.get()
+        if writer is not self:
+            call = self._only_running() if EXECUTION.get(None) is None else None
+        if call is None and self._decision.suspension is not None:
             return  # the handler is unwinding, and will come here again
-        handler_call, after = _AFTER.get()
-        source = checkpoint or "$" + (after if handler_call is self._handler_call else "")
         with self._lock:
             if self._error is not None:
                 raise self._error
-            if self._is_closed or (not checkpoint and self._decision.has_ended):
+            if self._is_closed or (call is None and self._decision.has_ended):
                 raise CheckpointError("a stream was written after its handler had ended")
-            if not checkpoint:
-                self._reached[source][stream] += 1
-                if self._reached[source][stream] <= self._stored[source][stream]:
-                    return
-                self._unkept[source] = None
-                self._decision.has_written = True
-            if self._shares[source] > 2:
-                return  # it is beyond one of the limits, so the cluster drops the rest anyway
-            self._shares[source] += 1 / messages.MAX_STREAM_ITEMS
-            self._shares[source] += len(packed) / messages.MAX_STREAM_BYTES
-            self._stored[source][stream] += 1
-            self._queue(StreamItem(stream, msgspec.Raw(packed), source))
+            if call is None:
+                self._write_own(stream, packed)
+            elif self._may_write.get(call.name) is call:
+                self._with_items.add(call.name)
+                self._add(call.name, stream, packed)
 
-    def _only_running(self) -> str:
+    def _write_own(self, stream: str, packed: bytes) -> None:
+        handler_call, after = _AFTER.get()
+        source = "$" + (after if handler_call is self._handler_call else "")
+        self._reached.add(source)
+        is_live = self._begun > self._begun_before.get(source, 0)
+        branch = current_branch(current_loop() is None)
+        self._add_own(source, stream, self._own[source][stream].new_items(packed, branch, is_live))
+
+    def _add_own(self, source: str, stream: str, items: list[bytes]) -> None:
+        for packed in items:
+            self._unkept[source] = None
+            self._decision.has_written = True
+            self._add(source, stream, packed)
+
+    def _add(self, source: str, stream: str, packed: bytes) -> None:
+        if self._failed:
+            self.discard_failed(only="value")
+        if self._shares[source] > 2:
+            return  # it is beyond one of the limits, so the cluster drops the rest anyway
+        self._shares[source] += 1 / messages.MAX_STREAM_ITEMS
+        self._shares[source] += len(packed) / messages.MAX_STREAM_BYTES
+        self._queue(StreamItem(stream, msgspec.Raw(packed), source))
+
+    def _only_running(self) -> DurableCall | None:
         """A thread without the context writes for the function that is running, if one is."""
-        running = list(self.running.values())
+        running = list(self._running.values())
         if len(running) > 1:
             self._decision.fail(
                 "a thread writes to a stream while several checkpoints run, so its items belong to "
                 "none; run it with asyncio.to_thread or contextvars.copy_context().run"
             )
-        return running[0] if running else ""
+        return running[0] if running else None
 
     def has_items(self, checkpoint: str) -> bool:
         """Whether the function of a checkpoint has written anything."""
-        return checkpoint in self._stored
+        return checkpoint in self._with_items
 
-    def begin(self, call: DurableCall) -> None:
-        """Take back what an earlier try of a call has written, and what the task wrote after it."""
-        checkpoint = call.repeats or call.name
+    @contextmanager
+    def creating(self, call: DurableCall) -> Iterator[None]:
+        """Take back what earlier tries of a call have written, and give it the block's writes."""
         with self._lock:
-            self._discard(checkpoint)
-            self._discard(f"${call.name}")
-        if call.kind == "value":
-            self.running[call.name] = checkpoint
+            self.discard_failed(only="value")
+            for source in (call.repeats, call.name, f"${call.name}"):
+                self._discard(source)
+            if call.kind == "value":
+                self._running[call.name] = self._may_write[call.name] = call
+                self._begun += 1
+        outer = _FUNCTION.set((self, call) if call.kind == "value" else (None, None))
+        try:
+            yield
+        finally:
+            self._running.pop(call.name, None)
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                _FUNCTION.reset(outer)
+
+    def discard_failed(self, only: CheckpointKind | None = None) -> None:
+        """Take back the items of the calls that have failed, because the task goes on.
+
+        A retry would wait for a child again, so its items go only before a checkpoint or the end.
+        """
+        with self._lock:
+            for name, kind in list(self._failed.items()):
+                if only in (None, kind):
+                    del self._failed[name]
+                    self._discard(name)
+
+    def discard_unfinished(self) -> None:
+        """At the handler's end, take back the items of all calls that have no outcome."""
+        with self._lock:
+            self.discard_failed()
+            for name in sorted(self._with_items):
+                if name not in self._decision.stored:
+                    self._may_write.pop(name, None)
+                    self._discard(name)
+
+    def end_replay(self) -> None:
+        """Settle the writes that are held back, because the run has replayed all that it will."""
+        with self._lock:
+            for source, streams in self._own.items():
+                for stream, repeats in streams.items():
+                    self._add_own(source, stream, repeats.last_items())
+                    if repeats.stand_ins:
+                        self._context.warn(
+                            f"a replay has written other items to stream {stream!r} than an "
+                            "earlier run, and they were taken for repeats. If items change between "
+                            "runs, write them in a checkpoint's function"
+                        )
 
     def _discard(self, source: str) -> None:
-        if source in self._stored and source not in self._reached:
-            del self._stored[source]
+        if source in self._with_items or (source in self._own and source not in self._reached):
+            self._with_items.discard(source)
+            self._own.pop(source, None)
             self._shares.pop(source, None)
             self._queue(source)
 
@@ -160,6 +258,10 @@ class StreamWriter:
             for source in self._unkept:
                 self._discard(source)
             self.keep()
+            self._begun, self._begun_before = 0, {}
+            for streams in self._own.values():
+                for repeats in streams.values():
+                    repeats.rewind()
 
     async def flush(self, blocking: bool) -> None:
         """Wait until everything that is written so far is stored. Raises if it cannot be."""

@@ -74,7 +74,7 @@ class CheckpointTable:
 
     def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
         """Keep a function's value for `take_unstored`, unless its items may be gone by then."""
-        if self.streams.has_items(call.repeats or call.name):
+        if self.streams.has_items(call.name):
             return
         if (unstored := self._writer.unstored) is not None:
             unstored[self._key_of_value(call)] = msgspec.msgpack.encode(fields)
@@ -94,6 +94,7 @@ class CheckpointTable:
         """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context
         context.raise_if_lost()
+        self.streams.discard_failed()
         await self.streams.flush(blocking)
         head = context.execution_id, context.token, call.name, call.kind
         item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -20,6 +20,8 @@ LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43
 P = ParamSpec("P")
 T = TypeVar("T")
 D = TypeVar("D")
+StreamNames = Iterable[str] | Mapping[str, str]
+"""Streams of a child, or a map from their names to the names that they have in its parent."""
 
 INSIDE: ContextVar[tuple[Durable, str] | None] = ContextVar("timeball_checkpoint", default=None)
 """The run and the name of the checkpoint whose function is running."""
@@ -194,19 +196,30 @@ class DurableMethods:
 
     @overload
     def call(
-        self, name: str, job: Step[T], /, *, inherit: bool = False
+        self, name: str, job: Step[T], /, *, inherit: bool = False, streams: StreamNames = ()
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
-        self, name: str, job: NewJob, /, *, inherit: bool = False
+        self, name: str, job: NewJob, /, *, inherit: bool = False, streams: StreamNames = ()
     ) -> Coroutine[Any, Any, Any]: ...
-    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
+    def call(
+        self,
+        name: str,
+        job: Step[Any] | NewJob,
+        /,
+        *,
+        inherit: bool = False,
+        streams: StreamNames = (),
+    ) -> Any:
         """Create a child job exactly once, suspend until it ends, and return its result.
 
         `job` is ``task.step(…)`` or a `NewJob`. Raises `ChildFailed` if it does not succeed.
         With `inherit`, the child gets this job's key and priority, unless it has its own.
+
+        What the child writes to the `streams` that are named here also appears in this job's
+        streams of the same names, or of the names that a dict maps them to.
         """
-        return self.start_durable().start("call", False, name, job, inherit)
+        return self.start_durable().start("call", False, name, job, inherit, streams)
 
     def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
         """Wait for the first of several `receive`, `call` or `sleep`. Return its name and outcome.
@@ -221,9 +234,10 @@ class DurableMethods:
         """Append an item to a stream, which `job.stream` reads. It needs no `await`.
 
         Call it in the task or in a checkpoint's function, from any thread. The item is stored
-        before the next checkpoint or outcome, and a replay does not repeat it. If the attempt or
-        the function that wrote it runs again, readers get a `Discard`. Items beyond the limits of
-        an execution are dropped: the task goes on with a warning, and its readers get an error.
+        before the next checkpoint or outcome, and a replay does not repeat it. Readers get a
+        `Discard` if the attempt that wrote it runs again, or if its function fails and the task
+        goes on. Items beyond the limits of an execution are dropped: the task goes on with a
+        warning, and its readers get an error.
 
         Args:
             stream: Up to 100 letters, digits and characters of `_.:-`.
@@ -368,12 +382,24 @@ class BlockingCalls:
         return self._durable.start("receive", True, name, value_type, limit)
 
     @overload
-    def call(self, name: str, job: Step[T], /, *, inherit: bool = False) -> T: ...
+    def call(
+        self, name: str, job: Step[T], /, *, inherit: bool = False, streams: StreamNames = ()
+    ) -> T: ...
     @overload
-    def call(self, name: str, job: NewJob, /, *, inherit: bool = False) -> Any: ...
-    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
+    def call(
+        self, name: str, job: NewJob, /, *, inherit: bool = False, streams: StreamNames = ()
+    ) -> Any: ...
+    def call(
+        self,
+        name: str,
+        job: Step[Any] | NewJob,
+        /,
+        *,
+        inherit: bool = False,
+        streams: StreamNames = (),
+    ) -> Any:
         """Like `ExecutionContext.call`."""
-        return self._durable.start("call", True, name, job, inherit)
+        return self._durable.start("call", True, name, job, inherit, streams)
 
     def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
         """Like `ExecutionContext.first`, with a function that returns the async calls."""

@@ -19,7 +19,7 @@ from timeball.client.messages.base import (
     Token,
 )
 from timeball.client.messages.jobs import NewJob
-from timeball.client.messages.streams import StreamAppend
+from timeball.client.messages.streams import StreamAppend, StreamName
 
 MAX_CHECKPOINTS = 10_000
 """Maximum number of checkpoints of one execution."""
@@ -55,13 +55,13 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     - `sleep` is done after `delay_ms`, or at `until_ms`
     - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
     - `call` creates `job`, and ends with it; with `inherit`, the child gets its parent's
-      concurrency key and priority
+      concurrency key and priority; the items of each of the child's `streams` are copied to the
+      parent's stream that it maps to
 
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
 
-    A write with `append` and the name "$streams" adds to streams, and creates no checkpoint. If
-    there is no room for its items, the cluster releases the lease, and the verdict is `stale`.
+    A write with `append` and the name "$streams" adds to streams, and creates no checkpoint.
     """
 
     execution_id: str
@@ -78,6 +78,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     drop: _Names | None = None
     inherit: bool = False
     append: StreamAppend | None = None
+    streams: Annotated[dict[StreamName, StreamName], Meta(max_length=100)] | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -135,6 +136,8 @@ class Durable(Answer, frozen=True):
     """It resumes only to clean up. Its waits have failed with the error type `INTERRUPTED`."""
     written: tuple[tuple[str, str, int], ...] = ()
     """How many items its streams have of each source: (source, stream, count)."""
+    digests: tuple[str, ...] = ()
+    """For each of `written` that is the task's own: the CRC-32 of each item, in 8 hex digits."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):

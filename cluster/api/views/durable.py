@@ -6,10 +6,14 @@ A caller sees nothing of a parent or a child in a queue that its API key may not
 from __future__ import annotations
 
 import heapq
+import struct
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final, Protocol
+from zlib import crc32
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
@@ -17,8 +21,10 @@ from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.streams import Chunk
 from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
@@ -32,6 +38,7 @@ _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
 }
 
 _NAMES_SHOWN: Final = 3
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Caller(Protocol):
@@ -54,15 +61,32 @@ def delivered_table(
         if caller is None or caller.may_resume(execution, one)
     ]
     written = () if table.streams is None else tuple(table.streams.written())
+    digests = () if table.streams is None else _digests(table.streams, written)
     return messages.Durable(
-        table.generation, checkpoints, table.warnings, execution.cleans_up, written
+        table.generation, checkpoints, table.warnings, execution.cleans_up, written, digests
     )
+
+
+def _digests(streams: Streams, written: Iterable[tuple[str, str, int]]) -> tuple[str, ...]:
+    """Return `Durable.digests`."""
+    found: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for name, stream in streams.by_name.items():
+        for chunk in stream.chunks:
+            if chunk.source.startswith(durable.OWN_PREFIX):
+                found[chunk.source, name] += map(crc32, split_items(chunk))
+    lists = (found[source, name] for source, name, _ in written)
+    return tuple(struct.pack(f">{len(one)}I", *one).hex() for one in lists)
+
+
+def split_items(chunk: Chunk) -> list[msgspec.Raw]:
+    """Return the MessagePack of each item of a chunk."""
+    return _split(b"\xdd" + chunk.count.to_bytes(4) + chunk.data)  # as an array
 
 
 def stream_lengths(table: ExecutionTable) -> dict[str, int] | None:
     """Return the number of items in each stream; None if there is none."""
-    streams = table.streams
-    return None if streams is None else {name: x.length for name, x in streams.by_name.items()}
+    by_name = {} if table.streams is None else table.streams.by_name
+    return {name: stream.length for name, stream in by_name.items()} or None
 
 
 def worker_checkpoint(

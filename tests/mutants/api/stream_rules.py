@@ -4,6 +4,7 @@ from mutants.mutant import Mutant
 
 WRITER = "client/durable/streams.py::StreamWriter"
 APPEND = "cluster/state/apply/durable/streams.py::append"
+REPEATS = "client/durable/repeats.py::Repeats.new_items"
 READER = "cluster/api/durable/streams.py::_Reader"
 ORDER = ["test_items_are_stored_before_the_checkpoint_and_the_completion_that_follow"]
 AWAY = ["test_a_reader_that_was_away_learns_of_a_discard_from_another_node"]
@@ -44,18 +45,42 @@ RULES = (
     Mutant(
         "stream-is-repeated-by-a-replay",
         "A replay skips the writes that are stored.",
-        f"{WRITER}.write",
-        "self._reached[source][stream] <= self._stored[source][stream]",
-        "False",
+        REPEATS,
+        "if not self._unmatched:",
+        "if True:",
         ["test_a_replay_does_not_repeat_items"],
+    ),
+    Mutant(
+        "stream-takes-new-items-for-repeats",
+        "What a task relays from a function that really runs is new.",
+        REPEATS,
+        "elif is_live or self._has_departed:",
+        "elif self._has_departed:",
+        ["test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats"],
+    ),
+    Mutant(
+        "stream-has-items-of-a-leftover-thread",
+        "The thread of a cancelled call adds nothing.",
+        f"{WRITER}.write",
+        "self._may_write.get(call.name) is call",
+        "True",
+        ["test_the_thread_of_a_call_that_timed_out_adds_nothing"],
+    ),
+    Mutant(
+        "stream-keeps-a-handled-failure",
+        "The items of a failed call are discarded before the next checkpoint.",
+        "client/durable/table.py::CheckpointTable.write",
+        "self.streams.discard_failed()",
+        "pass",
+        ["test_the_items_of_a_failed_call_stay_only_if_the_job_dies"],
     ),
     Mutant(
         "stream-keeps-a-failed-checkpoint",
         "A function that runs again discards its earlier items.",
-        f"{WRITER}.begin",
-        "self._discard(checkpoint)",
-        "pass",
-        ["test_a_checkpoint_that_is_tried_again_in_a_loop_discards_its_items"],
+        f"{WRITER}.creating",
+        "call.repeats, call.name, ",
+        "call.repeats, ",
+        ["test_a_function_that_runs_again_discards_what_another_checkpoint_has_kept"],
     ),
     Mutant(
         "stream-is-overtaken-by-a-checkpoint",

@@ -12,6 +12,7 @@ import pytest
 
 from support.fixtures import set_release
 from support.tasks import streaming
+from support.tasks.stream_reading import emit, follow, surviving, write
 from timeball.client import (
     After,
     App,
@@ -37,53 +38,6 @@ DAY = timedelta(days=1)
 MINUTE = timedelta(minutes=1)
 LARGE = "x" * 1_000_000
 """Eight of these fit in the streams of an execution."""
-
-
-def write(*items):
-    for item in items:
-        current_execution().write("out", item)
-
-
-async def emit(*items, fail=False):
-    """Write items, and stay long enough for a reader to get them."""
-    write(*items)
-    await asyncio.sleep(1)
-    if fail:
-        raise RuntimeError("the first try fails")
-
-
-def surviving(entries):
-    items = []
-    for entry in entries:
-        if isinstance(entry, Discard):
-            del items[entry.keep :]
-        else:
-            items.append(entry)
-    return items
-
-
-async def follow(body, middleware=(), replay_from=None):
-    """Run `body(run, is_first)`. Return what a live reader gets, which a late one must match."""
-    calls = []
-
-    @task(retry=Retry(max_attempts=3))
-    async def writer() -> None:
-        calls.append(None)
-        await body(current_execution(), len(calls) == 1)
-
-    async with VirtualCluster() as cluster:
-        client = cluster.client()
-        async with Worker(client, tasks=[writer], middleware=middleware):
-            job = await writer.submit(client)
-            reader = job.stream("out")
-            live = [entry async for entry in reader]
-            if replay_from is not None:
-                await client.replay([job.execution_id], from_checkpoint=replay_from)
-                live += [entry async for entry in reader]
-            await job.result()
-        assert [entry async for entry in job.stream("out")] == surviving(live)
-        assert (await client.execution(job.id)).streams == {"out": len(surviving(live))}
-    return live
 
 
 async def test_a_replay_does_not_repeat_items():

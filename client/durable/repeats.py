@@ -1,0 +1,85 @@
+"""Decides which of a replay's own writes repeat the items that earlier runs have stored.
+
+Neither the content nor the count can decide that alone. A repeat may differ, because it has a
+timestamp, and a task that relays the output of its functions does not repeat the output of those
+that the replay skips. A write is *live* if a checkpoint's function has begun since the writer's
+latest durable call, so that it may be such output.
+
+    the write   equals a stored item                 differs from them
+    not live    a repeat                             stands in for a stored item, if one is left
+    live        a repeat, unless its branch then     new
+                departs from the stored items
+
+Items in doubt are held back, and written if they turn out to be new.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections import defaultdict
+from zlib import crc32
+
+
+class Repeats:
+    """The items of one source of the task itself, in one stream."""
+
+    def __init__(self, count: int = 0, digests: str = "") -> None:
+        """An older node sends no `digests`, and any write then equals any of its `count` items."""
+        self._is_blind = count > 0 and not digests
+        self._digests = list(struct.unpack(f">{count}I", bytes.fromhex(digests or "0" * 8 * count)))
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Begin a replay of all items so far."""
+        self._places: defaultdict[int, list[int]] = defaultdict(list)
+        """Those of the stored items that no write has matched, by digest."""
+        for place, digest in enumerate(self._digests):
+            self._places[digest].append(place)
+        self._unmatched = len(self._digests)
+        self._next_place: dict[object, int] = {}
+        """A live write matches only items after the one that its branch has matched last."""
+        self._doubtful: dict[object, list[bytes]] = {}
+        """The live writes of each branch that have matched."""
+        self.stand_ins: list[bytes] = []
+        self._has_departed = False
+
+    def new_items(self, item: bytes, branch: object, is_live: bool) -> list[bytes]:
+        """Return what to append because of a write: nothing, or items that were held, or itself."""
+        if not self._unmatched:
+            return self._added([item])
+        if self._match(item, branch, is_live):
+            if is_live:
+                self._doubtful.setdefault(branch, []).append(item)
+        elif is_live or self._has_departed:
+            self._next_place[branch] = len(self._digests)
+            return self._added([*self._doubtful.pop(branch, ()), item])
+        else:
+            self.stand_ins.append(item)
+        if len(self.stand_ins) <= self._unmatched:
+            return []
+        items, self.stand_ins, self._has_departed = self.stand_ins, [], True
+        return self._added(items)
+
+    def last_items(self) -> list[bytes]:
+        """At the end of a replay: live writes that match only some stored items are new."""
+        doubtful, self._doubtful = self._doubtful, {}
+        if self._unmatched <= len(self.stand_ins):
+            return []
+        return self._added([item for items in doubtful.values() for item in items])
+
+    def _match(self, item: bytes, branch: object, is_live: bool) -> bool:
+        places = self._places.get(self._digest(item), [])
+        found = bisect_left(places, self._next_place.get(branch, 0) if is_live else 0)
+        if found == len(places):
+            return False
+        self._next_place[branch] = places.pop(found) + 1
+        self._unmatched -= 1
+        return True
+
+    def _added(self, items: list[bytes]) -> list[bytes]:
+        self._digests += map(self._digest, items)
+        return items
+
+    def _digest(self, item: bytes) -> int:
+        return 0 if self._is_blind else crc32(item)
