@@ -29,9 +29,11 @@ from timeball.cluster.archive.queries import (
     WorkflowFilter,
 )
 from timeball.cluster.archive.rows import Row
+from timeball.cluster.archive.shared_reads import SharedReads
 from timeball.cluster.archive.storage import outlines
 from timeball.cluster.archive.storage.contents import decode_body
 from timeball.cluster.state.model.records import Execution, Job, JobRecord
+from timeball.cluster.state.model.sizes import execution_bytes
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.workflows import StepEnd
 
@@ -120,6 +122,11 @@ class Archive:
         self._last_rebuilt: tuple[int, Workflow | None] | None = None
         """The position of its row, and the workflow."""
         self._used_at = 0.0
+        self._shared = SharedReads(clock, self._removals)
+
+    def _removals(self) -> int:
+        """Return a number that grows whenever records may have been replayed or purged."""
+        return 0
 
     async def read(self, command: commands.Read, expected: type[R]) -> R:  # noqa: ARG002
         """Execute a command once the archive has caught up."""
@@ -134,9 +141,14 @@ class Archive:
         return Status(state="off", detail=_OFF)
 
     async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
-        """Look up a finished execution."""
-        found = await self._look_up(commands.Lookup(job_id, nominal_ms))
-        return archived(found.rows[0]) if found.rows else None
+        """Look up a finished execution. Callers share it and must not change it."""
+
+        async def load() -> tuple[Archived | None, int]:
+            rows = (await self._look_up(commands.Lookup(job_id, nominal_ms))).rows
+            one = archived(rows[0]) if rows else None
+            return one, 0 if one is None else execution_bytes(one.execution)
+
+        return await self._shared.get((job_id, nominal_ms), load)
 
     async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
         """Look up as many leading ones as fit in a page, by job id and nominal time."""
@@ -148,13 +160,24 @@ class Archive:
 
     async def job(self, job_id: int) -> Job | None:
         """Look up a job as it was last archived. It holds no execution."""
-        found = await self._look_up(commands.Lookup(job_id, None))
-        return rebuild.job_of(found.rows[0]) if found.rows else None
+
+        async def load() -> tuple[Job | None, int]:
+            rows = (await self._look_up(commands.Lookup(job_id, None))).rows
+            job = rebuild.job_of(rows[0]) if rows else None
+            return job, 0 if job is None or job.recurrence is not None else len(rows[0].body)
+
+        return await self._shared.get(job_id, load)
 
     async def executions_of(self, job_id: int, before_nominal_ms: int | None, limit: int) -> Page:
         """List a job's executions by descending nominal time. `next_after` is a nominal time."""
         before_ms = END_MS if before_nominal_ms is None else before_nominal_ms
-        return await _page_of(await self._look_up(commands.ListRuns(job_id, before_ms, limit)))
+
+        async def load() -> tuple[Page, int]:
+            page = await _page_of(await self._look_up(commands.ListRuns(job_id, before_ms, limit)))
+            only = [one.execution for one in page.items if one.execution.job.recurrence is None]
+            return page, sum(map(execution_bytes, only))  # a recurring job gets further runs
+
+        return await self._shared.get((job_id, before_ms, limit), load)
 
     async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
         """List matching executions by descending position, starting below `after`."""
@@ -200,8 +223,9 @@ class Archive:
             after = rows[-1].position
         return builder.workflow
 
-    def _forget_unused_workflow(self) -> None:
-        """Free the last workflow if no request is reading it."""
+    def _forget_unused(self) -> None:
+        """Free the large records and the last workflow, unless requests are reading them."""
+        self._shared.trim()
         if self._clock() - self._used_at >= CACHE_S:
             self._last_rebuilt = None
 

@@ -128,7 +128,7 @@ class ArchiveService(Archive):
         while True:
             await asyncio.sleep(TICK_S)
             self._sample_backlog()
-            self._forget_unused_workflow()
+            self._forget_unused()
             self._wake.set()
 
     def _sample_backlog(self) -> None:
@@ -284,6 +284,10 @@ class ArchiveService(Archive):
                 future.set_exception(ArchiveUnavailable(problem))
 
     # Reading.
+
+    def _removals(self) -> int:
+        counters = self._state.counters
+        return counters.replayed + counters.purged + self.feed.skipped_index
 
     async def read(self, command: commands.Read, expected: type[R]) -> R:
         if self._is_slow():
