@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Final
 
 import msgspec
+import zstandard
 
 PLACE_BITS: Final = 22
 """A position is a log index, followed by this many bits that count the rows of that entry."""
@@ -130,6 +131,11 @@ def encode_rows(items: Sequence[Item]) -> bytes:
     """Encode the rows of items as one list, for `decode_rows`."""
     head = b"\xdd" + sum(count_rows(items)).to_bytes(4)  # of a MessagePack array
     return b"".join([head, *[one.body if type(one) is Pack else encode(one) for one in items]])
+
+
+def exported_rows(data: bytes) -> list[Row]:
+    """Return the rows of an exported `Piece`."""
+    return decode_rows(zstandard.decompress(data)) if data else []
 
 
 def unpack(items: Sequence[Item]) -> list[Row]:

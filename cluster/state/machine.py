@@ -333,6 +333,12 @@ class StateMachine(StateReader):
         dump.attach()
         return dump
 
+    def records(self) -> writer.SnapshotWriter:
+        """Like `dump`, but yield each encoded record whole, for a search of its bytes."""
+        records = writer.SnapshotWriter(self._store, whole_records=True)
+        records.attach()
+        return records
+
     def is_source_of(self, dump: writer.SnapshotWriter) -> bool:
         """Return whether a snapshot is still readable: no other state was loaded since it began."""
         return dump.reads(self._store)

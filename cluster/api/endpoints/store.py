@@ -8,7 +8,6 @@ from contextlib import closing
 from http import HTTPStatus
 
 import msgspec
-import zstandard
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotCaughtUp, Unavailable, from_problem
@@ -19,7 +18,7 @@ from timeball.cluster.api.handler import AUTHORIZATION
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.archive.commands import Export, Piece
 from timeball.cluster.archive.interface import ArchiveUnavailable
-from timeball.cluster.archive.rows import end_of
+from timeball.cluster.archive.rows import encode, end_of, exported_rows
 from timeball.cluster.config import DEVELOPMENT_STORE, NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
@@ -106,7 +105,10 @@ async def _unused_at(node: NodeSettings, call: ApiCall, prefixes: list[str]) -> 
 
 
 class _Search:
-    """Looks for references in the bytes of all records, so it knows no field that may hold one."""
+    """Looks for references in the bytes of all records, so it knows no field that may hold one.
+
+    It reads whole records, however a snapshot or an archive cuts, packs or compresses them.
+    """
 
     def __init__(self, services: Services, prefixes: list[str]) -> None:
         self.unused = set(map(bytes.fromhex, prefixes))
@@ -129,12 +131,12 @@ class _Search:
         await services.confirm_current()
         async with services.digest_lock:
             index = services.state.applied_index
-            with closing(services.state.dump()) as snapshot:
-                while services.state.is_source_of(snapshot):
+            with closing(services.state.records()) as records:
+                while services.state.is_source_of(records):
                     began_s = clock()
-                    if (chunk := next(snapshot, None)) is None:
+                    if (record := next(records, None)) is None:
                         return index
-                    await self._search(chunk, began_s)
+                    await self._search(record, began_s)
         raise Unavailable("this node has installed a snapshot from the leader")
 
     async def _search_archive(self, start: int, end: int, *, as_of_then: bool) -> None:
@@ -147,7 +149,9 @@ class _Search:
             if status.state != "complete" or piece.source == "missing" or piece.through == after:
                 raise ArchiveUnavailable(status.detail or "the archive has a gap")
             began_s = clock()
-            await self._search(piece.rows and zstandard.decompress(piece.rows), began_s)
+            for row in exported_rows(piece.rows):
+                await self._search(encode(row), began_s)
+                began_s = clock()
             after = piece.through
 
     async def _search(self, data: bytes, began_s: float) -> None:

@@ -162,8 +162,11 @@ class SnapshotWriter(ChangeListener):
     `Store.job_to_change`).
     """
 
-    def __init__(self, store: Store) -> None:
-        """Start a snapshot at the store's current position."""
+    def __init__(self, store: Store, whole_records: bool = False) -> None:
+        """Start a snapshot at the store's current position.
+
+        With `whole_records` it is for reading only: it yields the records instead of chunks.
+        """
         super().__init__()
         self._store = store
         self._level = store.level
@@ -178,7 +181,7 @@ class SnapshotWriter(ChangeListener):
         """Records of jobs that changed before they were read, by entry and id."""
         self._executions: dict[int, dict[int, bytes]] = {}
         """The same for executions of recurring jobs, by job and nominal time."""
-        self._chunks = self._stream()
+        self._chunks = self._records() if whole_records else self._stream()
         self._header = _encode(
             (
                 sections.HEADER,
@@ -287,6 +290,16 @@ class SnapshotWriter(ChangeListener):
                     at += BYTES_PER_PIECE
                 yield CHUNK_HEAD.pack(_PAIR, kind, _ARRAY_32, len(records)) + data[at:]
         yield _encode((sections.END, list(counts.values())))
+
+    def _records(self) -> Generator[bytes, None, None]:
+        """Every record, uncut. The parts of a staged letter are one record."""
+        staged = []
+        for kind, record in self._sections():
+            if kind == sections.STAGED_LETTER:
+                staged.append(msgspec.msgpack.decode(record))
+            else:
+                yield record
+        yield b"".join(staged)
 
     def _sections(self) -> Iterator[tuple[int, bytes]]:
         """Every record with its kind, in the order of the stream."""

@@ -86,9 +86,17 @@ RULES = (
         "store-ignores-the-state",
         "A value that a job refers to is in use.",
         f"{_SEARCH}._search_state",
-        "await self._search(chunk, began_s)",
+        "await self._search(record, began_s)",
         'await self._search(b"", began_s)',
         ["test_waiting_dead_recurring_and_suspended_work_keeps_its_objects"],
+    ),
+    Mutant(
+        "store-searches-pieces-of-records",
+        "A reference is found wherever a snapshot cuts its record.",
+        f"{_SEARCH}._search_state",
+        "services.state.records()",
+        "services.state.dump()",
+        ["test_a_reference_in_any_field_of_the_state_is_found_at_every_offset"],
     ),
     Mutant(
         "store-ignores-the-history",

@@ -30,11 +30,12 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.messages import StoreInfo, Success, UnusedValues, is_reference
+from timeball.client.messages import STORED_MARK, StoreInfo, Success, UnusedValues, is_reference
 from timeball.client.store import objects
 from timeball.client.store.objects import Store
 from timeball.client.store.sweep import Sweep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 
 LARGE = "x" * 100_000
 HUGE = "y" * 2_000_000
@@ -356,6 +357,32 @@ async def test_waiting_dead_recurring_and_suspended_work_keeps_its_objects(store
         again = await client.rerun(dead.id, {"order": 1})
         assert await measure.result(client, again.execution_id) == 100_004
         assert await later.result() == LARGE + "later"
+
+
+async def test_a_value_is_kept_although_a_snapshot_cuts_its_reference_in_two(store):
+    @task
+    async def collect(padding: int) -> int:
+        run = current_execution()
+        for size in [60_000] * 17 + [padding]:
+            await run.checkpoint("page", download, size)
+        text = await run.checkpoint("large", download, 500_000)
+        await run.receive("go")
+        return len(text)
+
+    def pieces():
+        return list(cluster._node.group.state.dump())
+
+    async with running([collect]) as (cluster, client):
+        job = await collect.submit(client, 40_000)
+        await cluster.advance(seconds=5)
+        [rest] = [piece for piece in pieces() if STORED_MARK in piece]
+        beyond = rest.index(STORED_MARK) - CHUNK_HEAD.size
+    async with running([collect]) as (cluster, client):
+        job = await collect.submit(client, 40_000 - beyond - 8)
+        await sweep_for(cluster, 4)
+        assert not any(STORED_MARK in piece for piece in pieces())
+        await job.send_message("go")
+        assert await job.result() == 500_000
 
 
 async def finished_long_ago(cluster, client):

@@ -1,0 +1,219 @@
+"""Sample states with every kind of record, and the fields of those records by inspection."""
+
+from __future__ import annotations
+
+import ast
+import enum
+import functools
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from compatibility.golden import record as golden
+from support.workflows.durable_driver import DurableDriver
+from support.workflows.state_driver import Driver, steps
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.durable import CheckpointWrite
+from timeball.cluster.state.schema.operations import (
+    CancelJobs,
+    ConfigureQueue,
+    DeclareQueue,
+    InstructWorker,
+    ServeQueues,
+    SetBudget,
+    StageLetter,
+    WriteCheckpoints,
+)
+from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
+from timeball.cluster.state.schema.streams import Append, Items
+
+ROOT = Path(__file__).resolve().parents[2]
+SCALARS = (int, float, str, bytes, bytearray, enum.Enum, type(None))
+CONTENTS = {
+    Fifo: iter,
+    JobMap: JobMap.newest_first,
+    IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
+}
+"""Collections whose internals depend on their past, and how to read their items."""
+SAMPLED_LEVEL = 10  # a released one, so that its entries stay as they are
+SAMPLED_ENTRIES = (1_181, 1_050, 880, 800, 390, 200)
+
+
+def fields(**names_by_class: str) -> set[str]:
+    return {f"{kind}.{name}" for kind, names in names_by_class.items() for name in names.split()}
+
+
+NOT_IN_SNAPSHOTS = fields(
+    Store="dump policies _options touched reconfigured instructed ended_workflows events"
+    " deleted_runs scope _next_job _next_token _next_occurrence",
+    Workflows="views stopping _oldest",
+    QueueCounts="leased_by_key leased_to_workflows",
+    RecurringJobs="_bounds",
+    Declarations="_by_module",
+    DurableIndex="abandoned shortages",
+    Receipt="_numbers",
+    _Line="newest",  # one that has been leased counts as none
+)
+"""Caches, what lasts for one entry, and derived fields that have one value in all samples."""
+NOT_IN_ARCHIVE = fields(
+    Job="executions size",
+    Execution="size",
+    ExecutionTable="waiting_for",
+    Recurrence="live history asked begun size",
+    Workflow="agenda dropping scope schedule_queue queues edges size usage memory_bytes",
+    Subgraph="causes failed jobs open open_steps unmet result_bytes",
+    Graph="id users roots requirements size job_sizes usage",
+    StepDefinition="job",
+)
+"""What only scheduling or the memory budget needs, and what the rows of other executions hold."""
+
+
+@functools.cache
+def field_names(kind: type) -> tuple[str, ...]:
+    """The fields of a class of the state. Compiled classes do not list them, so read the source."""
+    if not kind.__module__.startswith("timeball.cluster.state."):
+        return ()
+    if issubclass(kind, msgspec.Struct):
+        return kind.__struct_fields__
+    source = ROOT.joinpath(*kind.__module__.split(".")[1:]).with_suffix(".py").read_text("utf-8")
+    (body,) = [one for one in ast.parse(source).body if getattr(one, "name", "") == kind.__name__]
+    declared = [one.target.id for one in body.body if isinstance(one, ast.AnnAssign)]
+    assigned = [
+        node.attr
+        for node in ast.walk(body)
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and getattr(node.value, "id", "") == "self"
+    ]
+    inherited = [name for base in kind.__bases__ for name in field_names(base)]
+    return tuple(dict.fromkeys([*inherited, *declared, *assigned]))
+
+
+def flatten(value: object) -> Iterator[object]:
+    """The scalars and objects in a value, however its collections are nested."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    elif type(value) in CONTENTS:
+        value = list(CONTENTS[type(value)](value))
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        for item in value:
+            yield from flatten(item)
+    else:
+        yield value
+
+
+def find_fields(roots: list, skip=frozenset()) -> dict[str, list[object]]:
+    """Map each field, as "Class.name", to the records that have it and are reachable from a root.
+
+    A field in `skip` is neither listed nor followed. Structs are values: they count once per use.
+    """
+    found = defaultdict(list)
+    for root in roots:
+        waiting, seen = [root], {id(root)}
+        while waiting:
+            record = waiting.pop()
+            for name in field_names(type(record)):
+                field = f"{type(record).__name__}.{name}"
+                if field in skip:
+                    continue
+                found[field].append(record)
+                for item in flatten(getattr(record, name)):
+                    if isinstance(item, msgspec.Struct):
+                        waiting.append(item)
+                    elif not isinstance(item, SCALARS) and id(item) not in seen:
+                        seen.add(id(item))
+                        waiting.append(item)
+    return found
+
+
+def value_of(record: object, field: str) -> object:
+    return getattr(record, field.partition(".")[2])
+
+
+def set_value(record: object, field: str, value: object) -> None:
+    assign = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else setattr
+    assign(record, field.partition(".")[2], value)
+
+
+def ended_records(state):
+    """What the archive stores: executions, recurring jobs and workflows that have ended."""
+    jobs = [job for job in state._store.jobs.newest_first() if job.recurrence and job.state]
+    workflows = [one for one in state.workflows.newest_first() if one.state and not one.dropping]
+    return [*state.finished_executions(), *jobs, *workflows]
+
+
+def sample_states():
+    """The state at several points of a golden journal."""
+    entries = golden.load(golden.HERE / f"level-{SAMPLED_LEVEL}.journal")
+    machines = [StateMachine() for _ in SAMPLED_ENTRIES]
+    for machine, count in zip(machines, SAMPLED_ENTRIES, strict=True):
+        golden.replay(entries[:count], machine)
+    driver = Driver()  # the journal has few ended workflows, and none of them with added steps
+    driver.create("a", "b a")
+    driver.add("a", "c")
+    driver.succeed("a/c")
+    driver.kill("b")
+    busy = Driver()  # and it may have none of the following at these points
+    busy.create("a", "b a", b={"options": Options(requires=("gpu",))})
+    busy.claim("a")
+    busy.upload(steps("x", "y"), size=1)
+    busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
+    busy.apply(InstructWorker("w", "quiet"))
+    busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
+    busy.apply(ServeQueues(["r"]))
+    return [*machines, driver.machine, busy.machine, durable_state()]
+
+
+def durable_state():
+    """A dead and a suspended execution, each with every part that a table can have."""
+    driver = DurableDriver()
+    for dies in (True, False):
+        run = driver.submit(idempotency_key=f"key {dies}")
+        driver.send(run, "past")
+        driver.receive(run, "first")
+        driver.suspend(run, restart=b"\x01")
+        driver.send(run, "unread", name="other")
+        driver.receive(run, "second")
+        driver.sleep(run, "sleep", until_ms=driver.now_ms + 1_000)
+        driver.call(run, "pending")
+        for sequence, source in enumerate("ab", 1):
+            append = Append(sequence, (Items("s", source, 1, b"\x01"),) * (1 + dies))
+            driver.apply(
+                WriteCheckpoints([CheckpointWrite(*driver.lease(run), "$", append=append)])
+            )
+        driver.fail(driver.call(run, "failed"))
+        if dies:
+            driver.fail(run)
+        else:
+            driver.suspend(run, "second")
+    driver.apply(ConfigureQueue(run.job.queue, -1, QueueChange(max_concurrency_per_key=1)))
+    for key in ("ends", "cleans up", "holds"):
+        options = Options(concurrency_key=key, cleanup_timeout_ms=60_000, hold_key=True)
+        run = driver.submit(options=options)
+        driver.receive(run, "never")
+        driver.suspend(run, "never")
+        if key != "holds":
+            driver.apply(CancelJobs([run.job.id]))
+        if key == "ends":
+            driver.fail(run)
+    run = driver.submit()
+    append = Append(1, (Items("s", "$", 1, b"\x01"),))
+    driver.apply(WriteCheckpoints([CheckpointWrite(*driver.lease(run), "$streams", append=append)]))
+    driver.apply(CancelJobs([run.job.id]))
+    driver.fail(run)
+    lender = driver.submit(options=Options(concurrency_key="lends", hold_key=True))
+    borrower = driver.call(lender, "child", options=Options(concurrency_key="lends"))
+    driver.suspend(lender, "child")
+    driver.lease(borrower)
+    run = driver.submit()
+    hold = driver.lease(run)
+    write = WriteCheckpoints([CheckpointWrite(*hold, "overdrawn")])
+    driver.apply(SetBudget(Budget(1)), write, SetBudget(Budget()))
+    driver.apply(StageLetter(0, b"part"))
+    return driver.machine
