@@ -1,9 +1,97 @@
-"""The running execution, for the layers below handlers, which cannot import its class."""
+"""The running execution, for the layers below handlers, which cannot import its class.
+
+Nothing can wake a thread that is blocked. So a blocking call that a task makes waits in short
+slices, and asks its `Watch` between them whether the task should stop.
+"""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
 """The same variable as `handlers.context.CURRENT`."""
+SOFT_TIMEOUT: ContextVar[Callable[[], None]] = ContextVar("timeball_soft_timeout_check")
+"""Raises `SoftTimeout` if that of the running task is due."""
+
+SLICE_S = 0.05
+GRACE_S = 2.0
+"""How long a call of an interrupted task may block. The worker waits longer for the task."""
+
+
+class Watch:
+    """Ends one blocking call of a task that has been interrupted.
+
+    A wait for another job ends at once. A request gets `GRACE_S`, so that its outcome is usually
+    known. So does any call that begins after the interruption, because it is part of the clean-up.
+    """
+
+    def __init__(self, execution: Any, is_wait: bool) -> None:
+        self.execution = execution
+        self.is_wait = is_wait
+        self._until_s = time.monotonic() + GRACE_S if execution.is_interrupted else None
+
+    def check(self) -> None:
+        """Raise `ExecutionCancelled`, `LeaseLost` or `SoftTimeout` if the call must end."""
+        if self.execution.is_interrupted:
+            if self._until_s is None:
+                self._until_s = time.monotonic() + (0 if self.is_wait else GRACE_S)
+            if time.monotonic() >= self._until_s:
+                self.execution.raise_if_cancelled()
+        elif self.is_wait and (raise_if_due := SOFT_TIMEOUT.get(None)) is not None:
+            raise_if_due()
+
+
+WATCH: ContextVar[Watch | None] = ContextVar("timeball_watch", default=None)
+"""That of the blocking call in progress, if a task has made it."""
+
+
+def watch_for_call(*, is_wait: bool) -> Watch | None:
+    """Return the watch of a call that begins now. A call inside another shares the outer one's."""
+    if (execution := EXECUTION.get(None)) is None:
+        return None
+    outer = WATCH.get()
+    return outer if outer and outer.execution is execution else Watch(execution, is_wait)
+
+
+@contextmanager
+def watching(watch: Watch | None) -> Iterator[None]:
+    """Check a watch, and apply it to the block."""
+    if watch is not None:
+        watch.check()
+    previous = WATCH.set(watch)
+    try:
+        yield
+    finally:
+        WATCH.reset(previous)
+
+
+def result_of(future: futures.Future[T], *, may_cancel: bool = False) -> T:
+    """Wait for a future. With `may_cancel`, a wait for another job that is given up cancels it."""
+    if (watch := WATCH.get()) is not None:
+        try:
+            while not futures.wait([future], SLICE_S).done and not future.cancelled():
+                watch.check()
+        finally:
+            if may_cancel and watch.is_wait:
+                future.cancel()
+    return future.result()
+
+
+def sleep(seconds: float, pause: Callable[[float], None] | None = None) -> None:
+    """Sleep, by default with `time.sleep`."""
+    pause = pause or time.sleep
+    if (watch := WATCH.get()) is not None:
+        while seconds > SLICE_S:
+            pause(SLICE_S)
+            seconds -= SLICE_S
+            watch.check()
+    pause(seconds)
+    if watch is not None:
+        watch.check()

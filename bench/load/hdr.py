@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 MAX_US = 3_600_000_000
 DIGITS = 3
 """The significant digits of a value."""
-_BITS = (2 * 10**DIGITS).bit_length()
+_BITS: int = (2 * 10**DIGITS).bit_length()
 """The leading bits of a value that choose its counter."""
 _PLAIN_COOKIE, _COMPRESSED_COOKIE = 0x1C849313, 0x1C849314
 

@@ -136,6 +136,12 @@ class BaseClient:
         self._forwarded = methods
         vars(self).update(methods)
 
+    def _share_seen_index(self, other: BaseClient) -> None:
+        """Never read an older state than `other` has seen, and the reverse."""
+        self._own = self._own._replace(
+            policy=self._own.policy._replace(seen=other._own.policy.seen)
+        )
+
     @property
     def _route(self) -> guards.Route:
         if guards.ACTIVE and self._uses_network:

@@ -34,6 +34,7 @@ from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.errors import TimeballError
 from timeball.client.headers import ignoring_headers
 from timeball.client.messages import After, At, NewJob
+from timeball.client.running import WATCH
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
@@ -223,7 +224,8 @@ class Client(
         body = encode_request(job)
         if self._batchers is None or request_id is not None:
             return await self._create("/v1/jobs", messages.JobCreated, body, request_id)
-        has_company = self._gathers or bool(self._creating)
+        # The interruption of one task must not end a request that others share.
+        has_company = (self._gathers or bool(self._creating)) and WATCH.get() is None
         self._creating.append(None)
         try:
             if has_company and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:

@@ -60,6 +60,8 @@ class ClusterCalls(BaseClient):
             "follow": "" if follow else "false",
             "task": task,
         }
+        if self.read_your_writes and self.seen_index and (after is None or not follow):
+            query["min_index"] = str(self.seen_index)  # "now" must not lie before what was seen
         following = follow_events(self._transport, self._policy, query, self.timeout_ms)
         async with aclosing(following) as events:
             async for event in events:
@@ -78,7 +80,9 @@ class ClusterCalls(BaseClient):
 
     async def findings(self) -> messages.FindingList:
         """Return what needs attention."""
-        return await self._get("/v1/attention", messages.FindingList)
+        return await self._get(
+            "/v1/attention", messages.FindingList, **self._freshness("applied", 0)
+        )
 
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""

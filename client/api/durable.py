@@ -16,9 +16,9 @@ from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.older_servers import needing_durable_tasks
-from timeball.client.times import Duration
+from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
-from timeball.client.transport.sse import follow_stream
+from timeball.client.transport.sse import NOT_ENDED, follow_stream
 
 _PAGE_TYPES: dict[str, Any] = {
     "checkpoints": messages.CheckpointList,
@@ -129,7 +129,13 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             yield one
 
     async def stream(
-        self, execution_id: str, name: str, *, after: str | None = None, follow: bool = True
+        self,
+        execution_id: str,
+        name: str,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait_ms: Duration | None = None,
     ) -> AsyncGenerator[messages.StreamEntry, None]:
         """Iterate over a stream of an execution, until that ends. `job.stream` adds the types.
 
@@ -141,22 +147,30 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             name: The name that the task passes to `write`. It need not have done so yet.
             after: The `position` of an earlier entry. Default: the start.
             follow: If False, stop after the latest item instead of waiting for more.
+            wait_ms: The time limit of the whole read; 0 reads only what exists. Default: none.
 
         Raises:
             NotFound: There is no such execution or position.
             TooLarge: After the last item, if later ones were dropped at a limit.
+            TimeoutError: The stream did not end within `wait_ms`.
         """
+        limit_ms = None if wait_ms is None else max(duration_ms(wait_ms, "wait_ms"), 0)
+        deadline_ms = self._policy.now_ms() + limit_ms if limit_ms else None
+        waits, has_ended = bool(follow) and limit_ms != 0, False
         execution_id = await self._execution_id(execution_id)
-        query = {"after": after or "", "follow": str(bool(follow)).lower(), "encoding": "msgpack"}
+        query = {"after": after or "", "follow": str(waits).lower(), "encoding": "msgpack"}
         if self.read_your_writes and self.seen_index:
             query["min_index"] = str(self.seen_index)
         while True:
             path = f"/v1/executions/{segment(execution_id)}/streams/{segment(name)}"
-            following = follow_stream(self._transport, self._policy, path, query, self.timeout_ms)
+            following = follow_stream(
+                self._transport, self._policy, path, query, self.timeout_ms, deadline_ms
+            )
             try:
                 with needing_durable_tasks("streams"):
                     async with aclosing(following) as entries:
                         async for entry in entries:
+                            has_ended = isinstance(entry, messages.StreamEnd)
                             if isinstance(entry, messages.StreamEntry):
                                 yield entry
                             elif entry.truncated:
@@ -164,6 +178,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
                             elif others := ", ".join(entry.other_streams):
                                 ended = f"execution {execution_id} has ended without the stream"
                                 log_warnings([f"{ended} {name!r}; it has: {others}"])
+                if follow and not has_ended:
+                    raise TimeoutError(NOT_ENDED)
                 return
             except NotFound as error:
                 if not (execution_id := error.replaced_by):

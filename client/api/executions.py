@@ -290,8 +290,9 @@ class ExecutionCalls(StoreCalls):
 
         They are those of stored jobs and of recent history; with `queue`, only of that queue.
         """
+        fresh = self._freshness("applied", 0)
         return await self._get(
-            "/v1/history/names", messages.Names, text=text, queue=queue, limit=limit
+            "/v1/history/names", messages.Names, text=text, queue=queue, limit=limit, **fresh
         )
 
     async def statistics(

@@ -21,7 +21,7 @@ from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.running import EXECUTION
+from timeball.client.running import EXECUTION, WATCH, result_of, watching
 from timeball.client.transport.scopes import current_loop
 
 _METHODS = [
@@ -82,10 +82,11 @@ class ProxyTarget:
                 "context.sync_client would block the worker's event loop: in an async handler, "
                 "use context.client and await the call"
             )
-        return self.start(request).result()
+        return result_of(self.start(request), may_cancel=True)
 
     async def _perform(self, request: Request) -> Any:
         action, target, args, kwargs = request
+        WATCH.set(None)  # the caller's thread does the watching
         if action == "checkpoint":
             assert self.write_checkpoint is not None
             return await self.write_checkpoint(*args)
@@ -93,7 +94,9 @@ class ProxyTarget:
             return self.is_handing_over()
         if isinstance(target, int):
             if action == "close":
-                return await self._iterators.pop(target).aclose()
+                items = self._iterators.pop(target)
+                # It still runs if its reader was interrupted, and ends when that is cancelled.
+                return None if items.ag_running else await items.aclose()  # type: ignore[attr-defined]
             try:
                 return [await anext(self._iterators[target])]
             except StopAsyncIteration:
@@ -135,7 +138,8 @@ class _Proxy(Forwarder):
             while items := self._perform(Request("next", number)):
                 yield items[0]
         finally:
-            self._perform(Request("close", number))
+            with watching(None):
+                self._perform(Request("close", number))
 
 
 class _Attributes:

@@ -26,12 +26,16 @@ from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
+from timeball.client.running import Watch, watch_for_call, watching
 from timeball.client.times import Duration
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_WAITS = frozenset({"wait", "wait_for_workflow", "wait_for_bulk", "stream", "events"})
+"""The methods that wait for something other than a response."""
 
 
 def blocking(
@@ -137,8 +141,13 @@ class SyncClient:
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
         bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
-        started = bound(*args, **kwargs)
-        return _stepped(started) if inspect.isasyncgen(started) else run_sync(started)
+        is_wait = method.__name__ in _WAITS
+        if inspect.isasyncgenfunction(method):
+            return _stepped(bound(*args, **kwargs), is_wait)
+        if (watch := watch_for_call(is_wait=is_wait)) is None:
+            return run_sync(bound(*args, **kwargs))
+        with watching(watch):
+            return run_sync(bound(*args, **kwargs))
 
     close = blocking(Client.close)
 
@@ -260,11 +269,21 @@ class SyncClient:
     take_snapshot = blocking(Client.take_snapshot)
 
 
-def _stepped(items: AsyncGenerator[Any, Any]) -> Iterator[Any]:
-    """Iterate over items whose generator never suspends. Closing it releases its connection."""
+def _stepped(items: AsyncGenerator[Any, Any], is_wait: bool) -> Iterator[Any]:
+    """Iterate over items whose generator never suspends. Closing it releases its connection.
+
+    A stream is one long call. In a list, each item is a call, so a clean-up may take its time.
+    """
+    watch: Watch | None = None
     try:
         while True:
-            yield run_sync(items.asend(None))
+            watch = watch if watch and is_wait else watch_for_call(is_wait=is_wait)
+            if watch is None:
+                item = run_sync(items.asend(None))
+            else:
+                with watching(watch):
+                    item = run_sync(items.asend(None))
+            yield item
     except StopAsyncIteration:
         return
     finally:

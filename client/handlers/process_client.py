@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from timeball.client.api.proxy import ProxyTarget, Request
+from timeball.client.running import result_of
 
 
 class ClientCall(NamedTuple):
@@ -43,7 +44,7 @@ class ChildCalls:
         call = ClientCall(next(self._numbers), pickle.dumps(request))
         reply = self._waiting[call.number] = Future()
         self._send(call)
-        outcome = pickle.loads(reply.result())
+        outcome = pickle.loads(result_of(reply))
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome

@@ -45,6 +45,8 @@ EventType = Literal[
 ]
 """The protocol reference describes each type."""
 
+PREFER_INDEX = "applied-index"
+"""The preference by which the reader of a stream asks for the log index of what it reads."""
 OLDEST = "oldest"
 """The stream position just before the oldest event that a node retains."""
 

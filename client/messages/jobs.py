@@ -167,6 +167,9 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """"worker" if none has ever served the job's queue; "key_limit" if the job has a
     `concurrency_key` and the queue has no `max_concurrency_per_key`."""
 
+    def __hash__(self) -> int:
+        return hash(self.execution_id or self.job_id)
+
 
 class JobsCreated(Answer, frozen=True):
     """The response to a batch create: one result per job, in request order.

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 
+from timeball.client import running
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
@@ -62,7 +63,8 @@ def wait_for_row(
     """Return what a row in one of the databases has created; see `Outbox.created`."""
     key = handle_id.removeprefix(ID_PREFIX)
     for database in databases:
-        with closing(database.connect()) as link:
+        watch = running.watch_for_call(is_wait=True)
+        with running.watching(watch), closing(database.connect()) as link:
             if (row := _poll(database, link, key, wait_ms)) is not None:
                 return created_by(row)
     raise NotCommitted(
@@ -102,6 +104,6 @@ def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> Stor
             check_s += UNRELAYED_MS / 1_000
             if now_ms() - (table.relay() or ("", 0))[1] > waited_s * 1_000:
                 log.warning(NO_RELAY, database.name)
-        time.sleep(pause_s)
+        running.sleep(pause_s)
         pause_s = min(2 * pause_s, _MAX_POLL_S)
     return row

@@ -32,6 +32,7 @@ from timeball.client.messages import (
     MessageSent,
     ResultTypes,
 )
+from timeball.client.messages.durations import either
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 from timeball.client.times import Duration
 
@@ -102,7 +103,8 @@ def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
 class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     """A `JobCreated` that remembers its task and client.
 
-    They are not fields, so it is encoded, compared and printed as a `JobCreated`.
+    They are not fields, so it is encoded and printed as a `JobCreated`. Handles of one execution
+    are equal, however they were obtained.
     """
 
     @classmethod
@@ -112,7 +114,12 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return job
 
     def __eq__(self, other: object) -> bool:
+        if isinstance(other, _BoundJob) and self.id:
+            return self.id == other.id
         return astuple(self) == astuple(other) if isinstance(other, JobCreated) else NotImplemented
+
+    def __hash__(self) -> int:
+        return JobCreated.__hash__(self)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -150,9 +157,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             raise ValueError(f"this handle has no client: use task.job({self.id!r})")
         return await invoke(vars(self)["client"], method, self.id, **options)
 
-    async def _state(self) -> JobState:
+    async def _state(self, **freshness: Any) -> JobState:
         try:
-            execution: ExecutionView = await self._call("execution")
+            execution: ExecutionView = await self._call("execution", **freshness)
         except RowPending:
             return "scheduled"
         except RowRefused:
@@ -170,8 +177,10 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return next((each for each in reversed(own) if each is not None), None)
 
     async def _cancel(self, force: bool) -> bool:
+        # The cluster responds "cancelled" to every cancel of a job, not only to the first.
+        was_open = await self._state(consistency="strong") not in ENDED
         try:
-            return bool((await self._call("cancel", force=force)).status != "finished")
+            return (await self._call("cancel", force=force)).status != "finished" and was_open
         except (NotFound, RowRefused):  # a job in the archive can only be read
             if await self._state() not in ENDED:
                 raise
@@ -182,10 +191,8 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         client = vars(self).get("client")
         if self.problem is None and client is not None and not self.id.startswith(ID_PREFIX):
             return client, self.id
-        while True:
-            with suppress(RowPending):
-                found = (await self._call("wait", wait_ms=_RELAY_WAIT_MS)).execution_id
-                return reading_client(found, None, isinstance(client, SyncClient)), found
+        found = (await self._call("wait", wait_ms=_RELAY_WAIT_MS)).execution_id
+        return reading_client(found, None, isinstance(client, SyncClient)), found
 
     async def _send(self, **message: Any) -> MessageSent:
         sent: MessageSent = await self._call("send_message", **message)
@@ -221,14 +228,38 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
 
     @overload
     def stream(
-        self, name: str, item_type: type[T], /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: type[T],
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> SyncStreamReader[T]: ...
     @overload
     def stream(
-        self, name: str, item_type: Any = ..., /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: Any = ...,
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> SyncStreamReader[Any]: ...
     def stream(
-        self, name: str, item_type: Any = Any, /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: Any = Any,
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> SyncStreamReader[Any]:
         """Iterate over what the task passes to `write`, until the job ends in any state.
 
@@ -239,11 +270,15 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
             item_type: The annotation of an item. One that does not fit raises TypeError.
             after: The `position` of an earlier reader. Default: the start.
             follow: If False, stop after the latest item instead of waiting for more.
+            wait: The time limit of the whole loop; zero reads only what exists. Default: no limit.
 
         Raises:
             TooLarge: After the last item, if later ones were dropped at a limit.
+            TimeoutError: The job did not end within `wait`. It keeps running.
         """
-        return SyncStreamReader(self._locate, name, item_type, after, follow)
+        return SyncStreamReader(
+            self._locate, name, item_type, after, follow, either("wait", wait, wait_ms)
+        )
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the job, and interrupt it if it is running. Return False if it had already ended.
@@ -286,17 +321,43 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
 
     @overload
     def stream(
-        self, name: str, item_type: type[T], /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: type[T],
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> StreamReader[T]: ...
     @overload
     def stream(
-        self, name: str, item_type: Any = ..., /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: Any = ...,
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> StreamReader[Any]: ...
     def stream(
-        self, name: str, item_type: Any = Any, /, *, after: str | None = None, follow: bool = True
+        self,
+        name: str,
+        item_type: Any = Any,
+        /,
+        *,
+        after: str | None = None,
+        follow: bool = True,
+        wait: timedelta | None = None,
+        wait_ms: Duration | None = None,
     ) -> StreamReader[Any]:
         """Like `SyncTaskJob.stream`, for ``async for``."""
-        return StreamReader(self._locate, name, item_type, after, follow)
+        return StreamReader(
+            self._locate, name, item_type, after, follow, either("wait", wait, wait_ms)
+        )
 
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncTaskJob.cancel`."""

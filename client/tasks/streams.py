@@ -2,32 +2,59 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing
 from typing import Any, Generic, TypeVar
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.destination import RowPending
 from timeball.client.messages import Discard, StreamEntry
+from timeball.client.running import watch_for_call, watching
+from timeball.client.times import Duration, duration_ms
 from timeball.client.values.value_types import ValueType, decode_message
 
 T = TypeVar("T")
 
 Locate = Callable[[], Coroutine[Any, Any, tuple[Any, str]]]
-"""Returns the client that can read a job's streams, and the id of its execution."""
+"""Returns the client that can read a job's streams, and the id of its execution.
+
+Raises `RowPending` after a short wait if the job is still a row in an outbox.
+"""
 
 
 class _Reader(Generic[T]):
     def __init__(
-        self, locate: Locate, name: str, kind: Any, after: str | None, follow: bool
+        self,
+        locate: Locate,
+        name: str,
+        kind: Any,
+        after: str | None,
+        follow: bool,
+        wait_ms: Duration | None = None,
     ) -> None:
         self.position = after or ""
         self._locate = locate
         self._name = name
         self._type = ValueType(kind)
         self._follow = follow
+        self._wait_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
 
-    def _entries(self, client: Any, execution_id: str) -> Any:
-        return client.stream(execution_id, self._name, after=self.position, follow=self._follow)
+    async def _entries(self) -> Any:
+        began_s, left_ms = time.monotonic(), self._wait_ms
+        while True:
+            try:
+                client, execution_id = await self._locate()
+                break
+            except RowPending:
+                if self._wait_ms is not None:
+                    left_ms = self._wait_ms - int((time.monotonic() - began_s) * 1_000)
+                    if left_ms <= 0:
+                        raise
+        limit = {} if left_ms is None else {"wait_ms": left_ms}
+        return client.stream(
+            execution_id, self._name, after=self.position, follow=self._follow, **limit
+        )
 
     def _take(self, entry: StreamEntry) -> T | Discard:
         """The position passes a bad item too, so that a reader can go on after the error."""
@@ -51,7 +78,8 @@ class SyncStreamReader(_Reader[T]):
     """
 
     def __iter__(self) -> Generator[T | Discard, None, None]:
-        entries = self._entries(*run_sync(self._locate()))
+        with watching(watch_for_call(is_wait=True)):
+            entries = run_sync(self._entries())
         try:
             yield from map(self._take, entries)
         finally:
@@ -62,6 +90,6 @@ class StreamReader(_Reader[T]):
     """Like `SyncStreamReader`, for ``async for``."""
 
     async def __aiter__(self) -> AsyncGenerator[T | Discard, None]:
-        async with aclosing(self._entries(*await self._locate())) as entries:
+        async with aclosing(await self._entries()) as entries:
             async for entry in entries:
                 yield self._take(entry)

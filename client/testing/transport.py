@@ -79,12 +79,14 @@ class VirtualNetwork:
         stream = response.stream
         return _reply(response) if stream is None else DirectStream(self, stream, run)
 
-    async def next_part(self, parts: AsyncGenerator[bytes, None]) -> bytes | NoReply:
+    async def next_part(
+        self, parts: AsyncGenerator[bytes, None], limit_ms: int | None = None
+    ) -> bytes | NoReply:
         """Wait for the next part of a stream: empty at its end."""
         if self._cut:
             return NoReply(FailureKind.BROKEN, "the network is disconnected")
         try:
-            return await self._until_cut(anext(parts, b""), None)
+            return await self._until_cut(anext(parts, b""), limit_ms and limit_ms / 1_000)
         except StreamBroken:
             return NoReply(FailureKind.BROKEN, "the node ended the stream")
         except TimeoutError:
@@ -145,9 +147,9 @@ class DirectStream:
         self._parts = stream.parts
         self._run = run
 
-    async def read(self) -> bytes | NoReply:
+    async def read(self, limit_ms: int | None = None) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply if the stream broke."""
-        part: bytes | NoReply = await self._run(self._network.next_part(self._parts))
+        part: bytes | NoReply = await self._run(self._network.next_part(self._parts, limit_ms))
         return part
 
     async def close(self) -> None:

@@ -256,7 +256,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
 
 def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: int) -> None:
     """Record what a response says about the cluster."""
-    index = _number(reply.applied_index, _INDEX_DIGITS)
+    index = log_index(reply.applied_index)
     policy.seen.advance(index)
     if seen_before_strong_read and reply.status in (200, 404):
         policy.seen.confirm(index, seen_before_strong_read)
@@ -355,6 +355,11 @@ def _error(reply: Reply, url: str) -> errors.TimeballError:
             error = kind(error.detail, status=reply.status, retry_after_ms=error.retry_after_ms)
     error.retry_after_ms = error.retry_after_ms or _number(reply.retry_after, 7) * 1_000
     return error
+
+
+def log_index(text: str) -> int:
+    """Parse a log index that a node has sent; 0 if it is not one."""
+    return _number(text, _INDEX_DIGITS)
 
 
 def _number(text: str, max_digits: int) -> int:

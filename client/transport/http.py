@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from timeball.client import running
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
 from timeball.client.transport.failover import FailureKind
@@ -207,7 +208,7 @@ class SyncTransport(HttpTransport):
         self._pools.get().close()
 
     async def _sleep(self, seconds: float) -> None:
-        self._pause(seconds)
+        running.sleep(seconds, self._pause)
 
 
 class OpenedStream:
@@ -223,14 +224,14 @@ class OpenedStream:
         self._response = response
         self._now_s = now_s
 
-    async def read(self) -> bytes | NoReply:
+    async def read(self, limit_ms: int = SILENCE_MS) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply when the stream broke."""
-        until_s = self._now_s() + SILENCE_MS / 1_000
+        until_s = self._now_s() + limit_ms / 1_000
         try:
             while not (part := self._response.take()) and not self._response.complete:
                 await self._connection.wait(until_s)
         except OSError as error:
-            return interrupted(error, SILENCE_MS)
+            return interrupted(error, limit_ms)
         return part
 
     async def close(self) -> None:

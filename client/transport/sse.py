@@ -1,19 +1,20 @@
 """Reads the server-sent event stream, and fails over between nodes without gaps or duplicates.
 
 A stream is a sequence of frames. Each carries an event, or only an id up to which all events have
-been sent. After any interruption, the next node continues after the last frame.
+been sent. After any interruption, the next node continues after the last frame. What a frame shows
+counts as seen, so that no later read of the client shows an older state.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from typing import Protocol, TypeVar
 
 import msgspec
 
 from timeball.client import errors
-from timeball.client.messages import Discard, Event, StreamEnd, StreamEntry
+from timeball.client.messages import PREFER_INDEX, Discard, Event, StreamEnd, StreamEntry
 from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
@@ -22,6 +23,7 @@ from timeball.client.transport.flow import (
     Send,
     Steps,
     classify,
+    log_index,
     pausing,
     target,
     with_key_hint,
@@ -35,12 +37,13 @@ SILENCE_MS = 15_000
 MAX_FRAME_BYTES = 2 * 1024 * 1024
 """More than the largest item of a stream, in Base64."""
 EVENT_STREAM = "text/event-stream"
+NOT_ENDED = "the stream has not ended within `wait`: to read on, pass its position as `after`"
 
 
 class ResponseStream(Protocol):
     """A response body that arrives in parts."""
 
-    async def read(self) -> bytes | NoReply:
+    async def read(self, limit_ms: int = SILENCE_MS) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply if the stream broke."""
         ...
 
@@ -106,9 +109,12 @@ async def follow_events(
     """Yield a query's events across reconnects. `timeout_ms` limits each search for a node."""
     empty_streams = 0
     while True:
-        path = target("/v1/events", {name: value for name, value in query.items() if value})
-        request = stream_request("GET", path, EVENT_STREAM)
-        opened = await open_stream(transport, policy, request, timeout_ms)
+        try:
+            opened = await _open_fresh(transport, policy, "/v1/events", query, timeout_ms)
+        except errors.InvalidRequest as error:
+            if not (query.pop("min_index", None) and "unknown query parameter" in error.detail):
+                raise
+            continue
         url, frames = policy.nodes.preferred, FrameParser()
         try:
             while not isinstance(part := await opened.read(), NoReply):
@@ -118,6 +124,7 @@ async def follow_events(
                     break
                 for event in frames.feed(part):
                     query["after"], empty_streams = event.id, 0
+                    policy.seen.advance(log_index(event.id.partition("-")[0]))
                     yield event
                 query["after"] = frames.last_id or query["after"]
         finally:
@@ -127,20 +134,47 @@ async def follow_events(
 
 
 async def follow_stream(
-    transport: StreamTransport, policy: Policy, path: str, query: dict[str, str], timeout_ms: int
+    transport: StreamTransport,
+    policy: Policy,
+    path: str,
+    query: dict[str, str],
+    timeout_ms: int,
+    deadline_ms: int | None = None,
 ) -> AsyncGenerator[StreamEntry | StreamEnd, None]:
     """Yield the entries of an execution's stream across reconnects, and then its end.
 
     It prefers the leader, because a follower learns of a commit only with the next message.
+    Raises TimeoutError if it needs more from a node after `deadline_ms`.
     """
+
+    def within_deadline(limit_ms: int) -> int:
+        if deadline_ms is None:
+            return limit_ms
+        if (left_ms := deadline_ms - policy.now_ms()) <= 0:
+            raise TimeoutError(NOT_ENDED)
+        return min(limit_ms, left_ms + 1)
+
+    async def read() -> bytes | NoReply:
+        if deadline_ms is None:
+            return await opened.read()
+        if isinstance(part := await opened.read(within_deadline(SILENCE_MS)), NoReply):
+            within_deadline(0)  # the node is not to blame then
+        return part
+
     empty_streams = 0
     while True:
-        request = stream_request("GET", target(path, query), EVENT_STREAM)
-        opened = await open_stream(transport, policy, request, timeout_ms, direct=True)
+        try:
+            limit_ms = within_deadline(timeout_ms)
+            opened = await _open_fresh(transport, policy, path, query, limit_ms, direct=True)
+        except errors.Unavailable:
+            within_deadline(0)
+            raise
         url, frames = policy.nodes.leader or policy.nodes.preferred, FrameParser()
         try:
-            while not isinstance(part := await opened.read(), NoReply) and part:
+            while not isinstance(part := await read(), NoReply) and part:
                 for frame in frames.split(part):
+                    if b"index" in frame:
+                        policy.seen.advance(log_index(frame[b"index"].decode("latin-1")))
                     if isinstance(entry := _entry(frame), StreamEnd):
                         await opened.read()  # the end of the response, which frees its connection
                         yield entry
@@ -180,6 +214,26 @@ async def _leave(transport: StreamTransport, policy: Policy, url: str, empty_str
         await transport.drive(pausing(policy.backoff.draw_ms(empty_streams, policy.rng)))
 
 
+async def _open_fresh(
+    transport: StreamTransport,
+    policy: Policy,
+    path: str,
+    query: Mapping[str, str | None],
+    timeout_ms: int,
+    *,
+    direct: bool = False,
+) -> ResponseStream:
+    """Open an event stream. A strong read stands in for a `min_index` that a node cannot reach."""
+    given = {name: value for name, value in query.items() if value}
+    request = stream_request("GET", target(path, given), EVENT_STREAM)
+    request.headers["Prefer"] = PREFER_INDEX
+    has_minimum = given.pop("min_index", None) is not None
+    strong = target(path, given | {"consistency": "strong"}) if has_minimum else ""
+    return await open_stream(
+        transport, policy, request, timeout_ms, direct=direct, strong_path=strong
+    )
+
+
 async def open_stream(
     transport: StreamTransport,
     policy: Policy,
@@ -187,11 +241,12 @@ async def open_stream(
     timeout_ms: int,
     *,
     direct: bool = False,
+    strong_path: str = "",
 ) -> ResponseStream:
     """Send `request` to one node after another, within `timeout_ms`, until a stream opens.
 
     That node becomes the preferred one. Raises `EventsGone` only if all that respond do.
-    With `direct`, the leader is tried first if it is known.
+    With `direct`, the leader is tried first if it is known. `strong_path` is as in `HttpCall`.
     """
     nodes, now_ms = policy.nodes, policy.now_ms
     deadline_ms = now_ms() + timeout_ms
@@ -212,6 +267,10 @@ async def open_stream(
         failure, error = classify(found, attempts.url)
         if isinstance(found, Reply):
             responded = error
+            policy.seen.advance(log_index(found.applied_index))
+        if failure is FailureKind.BEHIND and strong_path:
+            request, strong_path = request._replace(path=strong_path), ""
+            continue
         if isinstance(error, errors.EventsGone):
             gone[attempts.url] = error
             if len(gone) == len(nodes.urls):

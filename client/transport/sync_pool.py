@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from timeball.client.running import SLICE_S, WATCH
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     MAX_IDLE_S,
@@ -52,7 +53,15 @@ class SyncConnection:
                 # A proxy may respond (413, say) and close before it has read the whole request.
                 # Reading then gives that response, or the error.
                 self._is_refused = True
-        self._response.feed(self._timed(until_s).recv(READ_BYTES))
+        self._response.feed(self._receive(until_s))
+
+    def _receive(self, until_s: float) -> bytes:
+        if (watch := WATCH.get()) is not None:
+            while (slice_end_s := self._now_ms() / 1_000 + SLICE_S) < until_s:
+                with contextlib.suppress(TimeoutError):
+                    return self._timed(slice_end_s).recv(READ_BYTES)
+                watch.check()
+        return self._timed(until_s).recv(READ_BYTES)
 
     def release(self) -> bool:
         """End an exchange; return whether the connection can carry another."""

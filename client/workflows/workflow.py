@@ -68,7 +68,7 @@ class WorkflowFailed(Exception):
 @dataclass(frozen=True)
 class _Run:
     workflow_id: str
-    status: Literal["created", "duplicate"]
+    status: Literal["created", "duplicate"] = field(compare=False)
     _read: Callable[..., Any] = field(repr=False, compare=False)
     _client: Any = field(default=None, repr=False, compare=False)
 

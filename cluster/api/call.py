@@ -19,7 +19,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.wire.ids import decode_job_id
+from timeball.cluster.wire.ids import job_id_in
 from timeball.cluster.wire.query import QueryString, parse_query
 
 _NO_QUERY: Final = QueryString()
@@ -115,9 +115,9 @@ class ApiCall(ScopedCall):
 
 
 def parse_job_id(request: Request) -> int:
-    """Return the job id in the path. Raises NotFound if it is malformed."""
+    """Return the job in the path, which may name one of its executions. Raises NotFound."""
     try:
-        return decode_job_id(request.parameters["job_id"])
+        return job_id_in(request.parameters["job_id"])
     except ValueError as error:
         raise no_such_job(request) from error
 

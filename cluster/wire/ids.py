@@ -70,6 +70,14 @@ def decode_job_id(text: str) -> int:
     return job
 
 
+def job_id_in(text: str) -> int:
+    """Parse the id of a job, or of one of its executions. Raises ValueError if it is neither."""
+    try:
+        return decode_execution_id(text)[0]
+    except ValueError:
+        return decode_job_id(text)
+
+
 def encode_workflow_id(workflow: int) -> str:
     """Build a workflow id."""
     return f"{_WORKFLOW}{workflow}"

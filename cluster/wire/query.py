@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Annotated, Any, Final, Literal, get_args
 from urllib.parse import parse_qsl
 
@@ -19,7 +19,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.state.queries import ALWAYS, Span
-from timeball.cluster.wire.ids import check_queue_name, decode_job_id, id_hint
+from timeball.cluster.wire.ids import check_queue_name, decode_job_id, id_hint, job_id_in
 from timeball.cluster.wire.timestamps import parse_timestamp
 
 MAX_PARAMETERS: Final = 20
@@ -124,8 +124,8 @@ class QueryString(dict[str, str]):
         return queue
 
     def job(self) -> int | None:
-        """Parse `job`, a job id."""
-        return parse_job_field(self.get("job"), "job")
+        """Parse `job`, the id of a job or of one of its executions."""
+        return parse_job_field(self.get("job"), "job", job_id_in)
 
     def tag(self) -> str | None:
         """Parse `tag`, a job tag."""
@@ -204,12 +204,14 @@ def parse_query(query: str, known: Collection[str]) -> QueryString:
     return found
 
 
-def parse_job_field(text: str | None, field: str) -> int | None:
+def parse_job_field(
+    text: str | None, field: str, decode: Callable[[str], int] = decode_job_id
+) -> int | None:
     """Parse the job id in a query parameter or body field."""
     if text is None:
         return None
     try:
-        return decode_job_id(text)
+        return decode(text)
     except ValueError as error:
         raise InvalidRequest.at(field, id_hint(text, str(error))) from error
 

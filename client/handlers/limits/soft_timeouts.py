@@ -6,6 +6,7 @@
 
 The error is never raised while a thread is in Timeball's own code or holds a lock of `logging` or
 of an import. It waits until the thread has returned from there, or from a call of a C library.
+Timeball's waits for other jobs raise it themselves; see `running.Watch`.
 
 Only the main thread gets signals, so two common blocking calls get help in other threads.
 `time.sleep` ends at the limit; see `sleeps`. A socket that the standard library is reading, as for
@@ -34,6 +35,7 @@ from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.limits import sleeps
+from timeball.client.running import SOFT_TIMEOUT
 
 log = logging.getLogger("timeball.worker")
 
@@ -189,6 +191,7 @@ class LimitedCall:
         """Call the function. No `SoftTimeout` arrives after this has ended."""
         with contextlib.ExitStack() as stack:
             stack.callback(_LIMIT.reset, _LIMIT.set(self))
+            stack.callback(SOFT_TIMEOUT.reset, SOFT_TIMEOUT.set(self._raise_if_due))
             stack.callback(self._ended.set)
             if _can_use_alarm():
                 signal.signal(signal.SIGALRM, self._on_alarm)
@@ -210,6 +213,13 @@ class LimitedCall:
                     _take_pending_exception()
             except _SoftInterrupt as error:
                 raise SoftTimeout().with_traceback(error.__traceback__) from None
+
+    def _raise_if_due(self) -> None:
+        if self._caller and threading.get_ident() == self.thread and time.monotonic() > self._due_s:
+            with self._once:
+                first, self._raised = not self._raised, True
+            if first:
+                raise SoftTimeout
 
     def _sleep(self, seconds: float) -> None:
         """Sleep, but raise `SoftTimeout` at the limit."""
@@ -246,6 +256,8 @@ class LimitedCall:
         return frame is not None
 
     def _on_alarm(self, _: int, frame: FrameType | None) -> None:
+        if self._raised:
+            return
         if frame and self._is_in_task(frame):
             self._raised = True
             raise self._error_at(frame)

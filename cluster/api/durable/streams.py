@@ -10,6 +10,7 @@ import asyncio
 import base64
 import re
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from itertools import accumulate, takewhile
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -33,7 +34,7 @@ from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.api.endpoints import events
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.spec import Endpoints, Reply, boolean, prefer
 from timeball.cluster.http.messages import Response, StreamBroken
 from timeball.cluster.http.messages import Stream as Body
 from timeball.cluster.state.model.records import Execution
@@ -84,6 +85,7 @@ class Position(NamedTuple):
             "`msgpack`: each item is Base64 of the MessagePack that was stored.",
             default="json",
         ),
+        prefer("`applied-index`: frames have the field `index`, a `min_index` for later reads."),
         *CONSISTENCY,
     ),
     replies={
@@ -121,7 +123,22 @@ async def _open(call: ApiCall, follow: bool) -> Body | None:
         detail = f"this node has reached its limit of {MAX_READERS:,} stream readers: use another"
         raise Overloaded(detail, retry_after_ms=RETRY_MS)
     call.request.long_poll = True  # even without `follow`, so that a stalled client can be dropped
-    return Body(reader.parts(follow), lambda: None)
+    parts = reader.parts(follow)
+    if messages.PREFER_INDEX in call.request.headers.get("prefer", ""):
+        parts = _with_index(call, parts)
+    return Body(parts, lambda: None)
+
+
+async def _with_index(
+    call: ApiCall, parts: AsyncGenerator[bytes, None]
+) -> AsyncGenerator[bytes, None]:
+    """Give frames the log index of the state that they show, whenever that has changed."""
+    sent = 0
+    async with aclosing(parts):
+        async for part in parts:
+            if part.startswith(b"id: ") and (index := call.services.applied_index) != sent:
+                part, sent = b"index: %d\n%b" % (index, part), index
+            yield part
 
 
 def _parse_position(field: str, text: str) -> Position:

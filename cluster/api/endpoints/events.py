@@ -30,6 +30,7 @@ from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
 from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.consistency import CONSISTENCY, wait_until_fresh
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
@@ -195,6 +196,7 @@ def _is_number(text: str, digits: int) -> bool:
             "`false`: close the stream after the events that have already happened.",
             default="true",
         ),
+        *CONSISTENCY,
     ),
     replies={200: Reply(messages.Event, "One event per frame.", media_type=EVENT_STREAM)},
     problems=(NotAcceptable, EventsGone, NotCaughtUp),
@@ -249,6 +251,7 @@ async def _start_position(call: ApiCall) -> Position:
     # A browser repeats its first URL when it reconnects, and sends its position in the header.
     last = call.request.headers.get(LAST_EVENT_ID, "")
     text = last or call.query.get("after")
+    await wait_until_fresh(call.query, replica)
     if text in (None, "oldest"):  # or the stream would end early, or repeat old events as new
         await call.services.wait_until_caught_up()
     if text is None:

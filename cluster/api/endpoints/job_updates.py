@@ -11,6 +11,7 @@ from timeball.client import messages
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
+    NotFound,
     PreconditionFailed,
     QueueDraining,
     Unavailable,
@@ -19,6 +20,7 @@ from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
+from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.edited_payloads import with_references
@@ -209,6 +211,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     permission=permissions.SUBMIT,
     idempotent=True,
     replies={200: _CANCELLED},
+    problems=(Conflict,),
 )
 @endpoints.post(
     "/v1/jobs/{job_id}/cancel",
@@ -218,10 +221,11 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     body=messages.JobCancel,
     body_required=False,
     replies={200: _CANCELLED},
+    problems=(Conflict,),
 )
 async def cancel_job(call: ApiCall) -> messages.JobCancelled:
     reject_conditions(call.request)
-    job_id = parse_job_id(call.request)
+    job_id = await _job_to_cancel(call)
     body: messages.JobCancel = (
         call.body() if call.request.method == "POST" else messages.JobCancel()
     )
@@ -241,6 +245,25 @@ async def cancel_job(call: ApiCall) -> messages.JobCancelled:
             await call.propose(operations.CancelJobs(part, force))
     name = _CANCEL_STATUSES.get(status, "finished")
     return messages.JobCancelled(str(job_id), name, len(children), cleans_up)
+
+
+async def _job_to_cancel(call: ApiCall) -> int:
+    """Return the job in the path. Refuse one run of a schedule, which would end the others too."""
+    job_id, given = parse_job_id(call.request), call.request.parameters["job_id"]
+    if "-" not in given:
+        return job_id
+    try:
+        execution = await require_execution(call, given)
+    except NotFound as error:
+        if not error.replaced_by:
+            raise
+        execution = await require_execution(call, error.replaced_by)
+    if execution.job.timetable is not None:
+        raise Conflict(
+            f"{given} is one run of a recurring job, and this would cancel all of them: if you"
+            f" mean that, pass the job's id, {job_id}"
+        )
+    return job_id
 
 
 async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[Execution]:

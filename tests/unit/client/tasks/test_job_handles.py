@@ -1,6 +1,7 @@
 """A job's handle, and the one id with which its task finds it again."""
 
 import asyncio
+import pickle
 from datetime import timedelta
 
 import pytest
@@ -234,3 +235,18 @@ def test_workflow_finds_only_its_own_runs(cluster):
             approval().job(each)
     with pytest.raises(ValueError, match="pass name="):
         approval(name="").job("w1")
+
+
+def test_only_the_first_cancel_returns_true(cluster):
+    job = ingest.with_options(delay=HOUR).enqueue("a")
+    other = ingest.job(job.id)
+    assert [job.cancel(), job.cancel(), other.cancel(), job.cancel(force=True)] == [
+        True,
+        *[False] * 3,
+    ]
+
+
+def test_handles_of_one_job_are_the_same_key(cluster):
+    urls = {ingest.with_options(idempotency_key=url).enqueue(url): url for url in "aab"}
+    assert [urls[ingest.job(job.id)] for job in urls] == ["a", "b"]
+    assert len({cluster.client().create(), *pickle.loads(pickle.dumps(list(urls)))}) == 3

@@ -184,7 +184,7 @@ async def test_event_stream_sends_only_events_that_match_all_filters(harness):
         ("queue=%20", "queue"),
         ("job=x", "job"),
         ("follow=1", "follow"),
-        ("min_index=1", "min_index"),
+        ("min_index=x", "min_index"),
     ],
 )
 async def test_invalid_event_stream_parameter_is_named_in_the_error(harness, query, field):

@@ -1,0 +1,97 @@
+"""Waits for other jobs on real nodes: what they see, their limits, and their interruption."""
+
+import asyncio
+from contextlib import aclosing, asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from support.tasks import blocked
+from timeball import TaskFailed, configure, current_execution, task
+from timeball.client import Client, SyncClient, Worker, current_client, current_sync_client
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+PATIENCE = timedelta(seconds=20)
+BRIEFLY = timedelta(milliseconds=200)
+
+
+@asynccontextmanager
+async def working(cluster, *tasks):
+    async with Client(cluster.urls) as client, Worker(client, tasks=tasks):
+        yield client
+
+
+@task(queue="waits")
+async def speak(then_wait: bool = False) -> None:
+    current_execution().write("out", "word")
+    await asyncio.sleep(0.05)
+    if then_wait:
+        await current_execution().receive("go on")
+
+
+async def test_state_after_a_stream_has_ended_is_never_older(shared_cluster):
+    leader = shared_cluster.url(await shared_cluster.leader())
+    urls = sorted(shared_cluster.urls, key=lambda url: url == leader)
+
+    def follow():
+        with SyncClient(urls) as client:
+            for _ in range(5):
+                job = speak.submit(client)
+                assert (list(job.stream("out")), job.state()) == (["word"], "succeeded")
+
+    async with working(shared_cluster, speak):
+        await asyncio.to_thread(follow)
+
+
+async def test_blocking_and_async_calls_of_a_process_share_what_they_have_seen(shared_cluster):
+    configure(shared_cluster.urls)
+    try:
+        await blocked.never.aenqueue()
+        assert current_sync_client().seen_index == current_client().seen_index > 0
+    finally:
+        configure()
+
+
+async def test_reader_with_a_time_limit_raises_and_can_go_on(shared_cluster):
+    def read_blocking(execution_id):
+        with SyncClient(shared_cluster.urls) as client, pytest.raises(TimeoutError, match="wait"):
+            list(client.stream(execution_id, "out", wait_ms=BRIEFLY))
+
+    async with working(shared_cluster, speak) as client:
+        job = await speak.submit(client, then_wait=True)
+        async with aclosing(aiter(job.stream("out"))) as items:
+            await anext(items)
+        reader = job.stream("out", wait=timedelta(0))
+        items = aiter(reader)
+        assert await anext(items) == "word"
+        with pytest.raises(TimeoutError):
+            await anext(items)
+        with pytest.raises(TimeoutError):
+            await anext(aiter(job.stream("out", after=reader.position, wait=BRIEFLY)))
+        await asyncio.to_thread(read_blocking, job.id)
+        await job.send_message("go on")
+        assert [x async for x in job.stream("out", after=reader.position, wait=PATIENCE)] == []
+        assert [x async for x in job.stream("out", wait=timedelta(0))] == ["word"]
+
+
+@pytest.mark.parametrize("how", ["result", "stream", "late", "own client", "events"])
+async def test_cancel_ends_a_wait_of_a_plain_task_and_its_clean_up_works(shared_cluster, how):
+    async with working(shared_cluster, blocked.block) as client:
+        job = await blocked.block.submit(client, how, shared_cluster.urls)
+        async with aclosing(aiter(job.stream("state"))) as states:
+            await anext(states)
+        await asyncio.sleep(0.2)  # a wait that begins after the cancel only takes longer
+        await job.cancel()
+        with pytest.raises(TaskFailed, match="cancelled"):
+            await job.result(wait=PATIENCE)
+        found = client.search_executions(idempotency_key=job.id, state="any", consistency="strong")
+        cleaned_up = [(await client.job(each.job_id)).payload async for each in found]
+        assert "ExecutionCancelled" in str(cleaned_up)
+
+
+@pytest.mark.parametrize("limited", [blocked.limited_in_thread, blocked.limited_in_process])
+async def test_soft_timeout_ends_a_wait_of_a_plain_task(shared_cluster, limited):
+    async with working(shared_cluster, limited) as client:
+        job = await limited.submit(client)
+        assert await job.result(wait=PATIENCE) == "scheduled"
