@@ -16,7 +16,9 @@ from pathlib import PurePath
 from types import SimpleNamespace
 from unittest import mock
 
+from support.sim import threads
 from support.sim.loop import SimLoop
+from timeball.client.api import batching
 from timeball.client.transport import scopes
 from timeball.client.worker import registration
 from timeball.cluster.monitoring import build_info
@@ -37,6 +39,7 @@ def simulated_host(loop: SimLoop, seed: int) -> Iterator[None]:
         mock.patch.object(socket, "gethostname", return_value=_NAME),
         mock.patch.object(uuid, "uuid4", side_effect=lambda: uuid.UUID(int=rng.getrandbits(128))),
         mock.patch.object(scopes, "time", SimpleNamespace(monotonic=loop.time)),
+        mock.patch.object(batching, "threading", threads),
         mock.patch.object(traceback.StackSummary, "format_frame_summary", _format_frame),
     ):
         yield

@@ -9,7 +9,7 @@ import msgspec
 from timeball.cluster.config import schema
 
 _MEMORY, _ARCHIVE = schema.Limits(), schema.Archive()
-QUOTA_QUEUES = ("even", "odd", "kept", "steps-1", "durable", "debounced", "relayed")
+QUOTA_QUEUES = ("even", "odd", "kept", "steps-1", "durable", "debounced", "relayed", "shared-1")
 """The queues that may get a quota."""
 
 

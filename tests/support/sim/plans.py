@@ -31,6 +31,7 @@ FEATURES = {
     "archive": 2,
     "searches": 1,
     "notifications": 1,
+    "shared_enqueues": 1,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -81,6 +82,7 @@ class Plan(msgspec.Struct, frozen=True):
     debouncer: bool = False
     bulk: bool = False
     outbox: bool = False
+    shared_enqueues: bool = False
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -147,6 +149,7 @@ def plan(
         debouncer="debounce" in on,
         bulk="bulk" in on,
         outbox="outbox" in on,
+        shared_enqueues="shared_enqueues" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

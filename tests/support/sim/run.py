@@ -28,10 +28,12 @@ from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.durable_workload import DurableWorkload
+from support.sim.clients.enqueuers import Enqueuers
 from support.sim.clients.members import MembersOperator
 from support.sim.clients.notifications import Subscriber
-from support.sim.clients.outbox import RELEASED_KEPT, Relays
+from support.sim.clients.outbox import Relays, simulated_relays
 from support.sim.clients.reader import Reader
+from support.sim.clients.real_client import urls_of
 from support.sim.clients.tasks import TaskWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
@@ -54,7 +56,6 @@ from timeball.bench.verify.history import Event, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
-from timeball.cluster.state.indexes import registries
 from timeball.cluster.state.schema import workflows as workflow_limits
 from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
 
@@ -234,8 +235,11 @@ class Simulation:
             self._submitters.append(BulkAdministrator(*self._parts("bulk")))
         if plan.debouncer:
             self._submitters.append(Debouncer(*self._parts("debouncer")))
+        urls = urls_of(self.places.values())
         if plan.outbox:
-            self._submitters.append(Relays(*self._parts("relays")))
+            self._submitters.append(Relays(*self._parts("relays"), urls))
+        if plan.shared_enqueues:
+            self._submitters.append(Enqueuers(*self._parts("enqueuers"), urls))
         if plan.composers or plan.scheduled_workflow:
             self._start_workflows()
         self._submitters += self.durable.start()
@@ -341,7 +345,7 @@ class Simulation:
                 self.events, final, skewed=self._skewed, forgets=self.plan.limits.forgets
             )
             for submitter in self._submitters:
-                if isinstance(submitter, Debouncer | Relays):
+                if isinstance(submitter, Debouncer | Enqueuers | Relays):
                     self._consensus_checker.violations += submitter.judge()
             if self.plan.composers or self.plan.scheduled_workflow:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
@@ -563,13 +567,13 @@ def quiet() -> Iterator[None]:
 def simulate(plan: Plan) -> Outcome:
     """Run a plan."""
     work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.limits.small_entries else {}
-    forgetful = mock.patch.object(registries, "RELEASED_KEPT", RELEASED_KEPT)
-    with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
+    with quiet(), mock.patch.dict(vars(workflow_limits), work):
         return _run(Simulation(plan))
 
 
 def _run(run: Simulation) -> Outcome:
     workers = run.tasks.patches() if run.plan.real_worker else contextlib.nullcontext()
     host = simulated_host(run.loop, run.plan.seed)
-    with host, workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
+    relays = simulated_relays(run.loop)
+    with host, relays, workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
         return run.run()

@@ -19,6 +19,7 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
+from timeball.client.api import batching
 from timeball.cluster.archive.feed import Feed
 from timeball.cluster.background import notifier
 from timeball.cluster.derived import DerivedViews
@@ -223,6 +224,21 @@ def _full_buffer_is_dropped() -> list[Patch]:
     return [(Feed, "on_applied", dropping)]
 
 
+def _shared_request_is_repeated_under_a_new_id() -> list[Patch]:
+    """The jobs of a shared request are sent alone once a response to it has been lost."""
+    outcome = batching._Batch.outcome
+
+    def forgetful(self: Any, place: int) -> Any:
+        return None if self._maybe_applied else outcome(self, place)
+
+    return [(batching._Batch, "outcome", forgetful)]
+
+
+def _job_sent_alone_gets_a_new_time_limit() -> list[Patch]:
+    """The time that a call has spent in a batch does not count against its limit."""
+    return [(batching._Batch, "left_ms", lambda _batch, client: client.timeout_ms)]
+
+
 UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "acks-before-sync": _acks_before_sync,
     "start-without-sync": _start_without_sync,
@@ -242,6 +258,8 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "index-misses-changes": _index_misses_changes,
     "deaths-are-reported-again": _deaths_are_reported_again,
     "full-buffer-is-dropped": _full_buffer_is_dropped,
+    "shared-request-is-repeated-under-a-new-id": _shared_request_is_repeated_under_a_new_id,
+    "job-sent-alone-gets-a-new-time-limit": _job_sent_alone_gets_a_new_time_limit,
     **DURABLE_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -199,6 +199,14 @@ class History:
         self.repeats_a_forgotten_id |= not ids.isdisjoint(self._forgotten_ids)
         self._forgotten_ids |= self._ids - ids
         self._ids = ids
+
+    def executions_by_payload(self, *queues: str) -> defaultdict[Any, list[str]]:
+        """Return the ids of all executions that these queues have ever had."""
+        found = defaultdict(list)
+        for name, record in self.records.items():
+            if record.facts is not None and record.facts.queue in queues:
+                found[msgspec.msgpack.decode(record.facts.payload)].append(name)
+        return found
 
     # --- retention -----------------------------------------------------------------------------
 

@@ -48,6 +48,7 @@ ADMINISTERED = "administered"
 """The queue of the administrator's jobs, which no other client touches."""
 DEBOUNCED = "debounced"
 RELAYED = "relayed"
+SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
@@ -56,6 +57,7 @@ SEPARATE = (
     *BULK_QUEUES,
     DEBOUNCED,
     RELAYED,
+    *SHARED_QUEUES,
     DURABLE,
     NOTIFIED,
     *STEP_QUEUES,

@@ -1,22 +1,33 @@
-"""The real `Client` on the simulated network, with a check of its deadlines."""
+"""The real clients on the simulated network, with a check of their deadlines."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
+from support.sim import threads
 from support.sim.checks.deadlines import Deadlines
 from support.sim.clients.base import Environment
 from support.sim.http import Lost, Refused, Stream, node_at, render_request
 from support.sim.loop import Process
-from timeball.client import Client
-from timeball.client.api.base import Surroundings
+from support.sim.node import Place
+from timeball.client import Client, SyncClient, messages
+from timeball.client.api.base import Surroundings, loop_ms
+from timeball.client.api.batching import LoopBatcher
+from timeball.client.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
-from timeball.client.transport.http import drive
+from timeball.client.transport.http import SyncTransport, drive
+from timeball.client.transport.scopes import PerLoop
 from timeball.client.transport.sse import SILENCE_MS
+
+
+def urls_of(places: Iterable[Place]) -> list[str]:
+    return [f"http://{one.settings.node(one.name).http}" for one in places]
 
 
 def real_client(
@@ -35,8 +46,55 @@ def real_client(
         surroundings=Surroundings(around.true_ms),
         **options,
     )
+    # A client with a transport of its own would share requests only if it gathers creates.
+    client._batchers = client._batchers or PerLoop(partial(LoopBatcher, None))
     Deadlines(around.loop, process, around.violated, around.history.counts).watch(client)
     return client
+
+
+def real_sync_client(
+    around: Environment,
+    urls: Sequence[str],
+    place: str,
+    process: Process,
+    rng: random.Random,
+    **options: Any,
+) -> SyncClient:
+    """Like `real_client`, for the simulated threads of a process."""
+    client = SyncClient(
+        rng.sample(urls, len(urls)),
+        rng=random.Random(rng.random()),
+        transport=_BlockingTransport(_Transport(around, place, process)),
+        monotonic_ms=loop_ms,
+        **options,
+    )
+    Deadlines(around.loop, process, around.violated, around.history.counts).watch(client.stepped)
+    return client
+
+
+async def drain(client: Client, queue: str) -> None:
+    """Complete the jobs of a queue for ever."""
+    while True:
+        with contextlib.suppress(OutcomeUnknown, Overloaded, StorageFull, Unavailable):
+            claimed = await client.claim(
+                worker=queue, queue=queue, max_executions=50, wait_ms=8_000, lease_ms=1_500
+            )
+            if held := claimed.executions:
+                await client.complete([messages.Success(x.execution_id, x.token) for x in held])
+                await asyncio.sleep(0.3)
+
+
+class _BlockingTransport(SyncTransport):
+    """Blocks the caller's simulated thread for each call."""
+
+    def __init__(self, transport: _Transport) -> None:
+        self._transport = transport
+
+    async def drive(self, steps: Steps[Any]) -> Any:
+        return threads.block(self._transport.drive(steps))
+
+    async def close(self) -> None:
+        return
 
 
 class _Transport:
@@ -83,6 +141,7 @@ class _Transport:
             is_late = around.loop.time() >= began_s + timeout_s
             return NoReply(FailureKind.TIMED_OUT if is_late else FailureKind.BROKEN, str(error))
         around.log("answer", place, node, send.path, answer.status)
+        around.history.counts["batches of real clients"] += send.path == "/v1/jobs/batch"
         if answer.status == 500:
             around.broken(f"{send.path} was answered with 500: {answer.body[:200]!r}")
         header = answer.headers.get

@@ -16,7 +16,7 @@ from support.sim.checks.streams import STREAM, StreamChecker, is_streaming
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
-from support.sim.clients.real_client import real_client
+from support.sim.clients.real_client import real_client, urls_of
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from support.sim.plans import Plan
@@ -58,7 +58,7 @@ class TaskWorkload:
 
     def __init__(self, around: Environment, plan: Plan, places: Iterable[Place]) -> None:
         self.around = around
-        self.urls = urls = [f"http://{one.settings.node(one.name).http}" for one in places]
+        self.urls = urls = urls_of(places)
         self.rng = rng = random.Random(f"{plan.seed}/tasks")
         self.ended = asyncio.Event()
         self._large_bytes = rng.choice(LARGE_BYTES)
