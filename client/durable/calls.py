@@ -14,7 +14,7 @@ import re
 import uuid
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import Any, NoReturn
@@ -112,6 +112,8 @@ class ValueCall(DurableCall):
     """`checkpoint`."""
 
     kind = "value"
+    in_thread: Future[Any] | None = None
+    """The outcome of a plain function, which goes on if its async call is cancelled."""
 
     def __init__(
         self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -137,9 +139,20 @@ class ValueCall(DurableCall):
         elif is_async(self._function):
             value = await call()
         else:
-            value = await _in_thread(call)
+            self.in_thread = Future()
+            value = await _in_thread(call, self.in_thread)
         if inspect.isawaitable(value):
             value = _wait_blocking(value) if blocking else await value
+        return self._encode(value)
+
+    async def outlast(self) -> Fields | None:
+        """Return what to write for a cancelled call; None if its function has been stopped."""
+        if self.in_thread is None or self.in_thread.cancel():
+            return None
+        value = await asyncio.wrap_future(self.in_thread)
+        return None if inspect.isawaitable(value) else self._encode(value)
+
+    def _encode(self, value: Any) -> Fields:
         try:
             if has_handles(value):
                 return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
@@ -321,12 +334,24 @@ def _threads(_pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(_MAX_THREADS, "timeball-checkpoint")
 
 
-def _in_thread(call: Callable[[], Any]) -> Awaitable[Any]:
-    def run() -> Any:
+def _in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:
+    """`outcome` gets the function's value or error even if the awaitable is cancelled."""
+
+    def guarded() -> Any:
         try:
             return call()
         except StopIteration as error:  # a future cannot carry it, and would never end
             raise RuntimeError("the function raised StopIteration") from error
+
+    def run() -> Any:
+        if not outcome.set_running_or_notify_cancel():
+            return None
+        try:
+            outcome.set_result(value := guarded())
+        except BaseException as error:
+            outcome.set_exception(error)
+            raise
+        return value
 
     if (
         django_project.is_ready()

@@ -158,6 +158,10 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     """Suspend instead of computing a further value: room is short, or a clean-up is to follow."""
     renewed: bool = False
     """The execution has made progress, so this attempt now counts as its first."""
+    cancel_requested: bool = False
+    """The job is cancelled, so begin no further step."""
+    cleans_up: bool = False
+    """With `cancel_requested`: a clean-up will follow, as in `Heartbeat`."""
 
 
 class CheckpointResults(Answer, frozen=True):

@@ -296,7 +296,8 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
 
     `instruction` is the worker's current instruction, if it still holds the lease. `wanted`
     responds to a `buffered` heartbeat: another worker is waiting for this execution, so release it.
-    `reports_timeout` confirms that field of the heartbeat.
+    `reports_timeout` confirms that field of the heartbeat. `cleans_up` comes with `extended` if the
+    job is cancelled and a clean-up will follow: store the running checkpoints, and then suspend.
     """
 
     execution_id: str
@@ -305,6 +306,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     instruction: Instruction | None = None
     wanted: bool = False
     reports_timeout: bool = False
+    cleans_up: bool = False
 
 
 class HeartbeatAnswers(Answer, frozen=True):

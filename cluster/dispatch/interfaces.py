@@ -33,6 +33,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The pending instruction for the lease's worker, if any."""
     wanted: bool = False
     """Whether the execution is buffered while a claim of another worker waits for it."""
+    cleans_up: bool = False
+    """Whether it is cancelled, and may store its running checkpoints before its clean-up."""
 
 
 class NotServing(Exception):
