@@ -19,9 +19,11 @@ from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.sensitive import arguments_in, masked_payload
 from timeball.client.tasks.definition import Task
 from timeball.client.values.annotations import resolve, signature_of
-from timeball.client.values.plain import to_builtins, to_plain
+from timeball.client.values.plain import to_builtins
+from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ValueType, compare_result, decode_result
+from timeball.client.values.value_types import value_type as value_type
 
 RAISED_KEY = "$raised"
 """Marks the value of a checkpoint that holds an error; see `raised`."""
@@ -29,7 +31,6 @@ HANDLES_KEY = "$handles"
 """Marks a value that holds the handles of jobs or workflows; see `handles`."""
 
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
-_cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
 log = logging.getLogger("timeball.worker")
 
 _warned: set[tuple[str, str]] = set()
@@ -40,15 +41,6 @@ _SENSITIVE_MESSAGES = {
     "call": ("the child of call {!r}", "list that argument in the child's `sensitive`"),
     "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
 }
-
-
-def value_type(annotation: Any) -> ValueType:
-    """Return the `ValueType` of an evaluated annotation. Raises TypeError or NameError."""
-    try:
-        hash(annotation)
-    except TypeError:
-        return ValueType(annotation)
-    return _cached(annotation)
 
 
 def return_type(function: Any) -> ValueType:
@@ -82,7 +74,9 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     if type(value) in kind.simple_types and is_storable(value):
         return value
     try:
-        plain = to_plain(value, "value")
+        plain = kind.encode(value, "value")
+    except Altered as altered:
+        raise ValueError(f"{altered.within('value').field}: {altered.detail}") from None
     except InvalidRequest as error:
         raise ValueError(error.detail) from None
     types = compare_result(value, plain, kind)

@@ -59,8 +59,7 @@ class ResultNotStored(NonRetryable):
 
     def __init__(self, cause: str) -> None:
         super().__init__(
-            f"the handler finished and will not be retried, but its result was not stored: "
-            f"{cause}; return JSON-compatible data of at most 1 MiB, or 256 MiB with a store"
+            f"the handler finished and will not be retried, but its result was not stored: {cause}"
         )
 
 
@@ -79,6 +78,7 @@ class Prepared(NamedTuple):
 
     original: object
     stored: object
+    """A `ResultNotStored` if there is no such form."""
     prepare: Callable[[Any], object]
     """Prepares what middleware returns instead."""
 
@@ -201,19 +201,33 @@ def _is_runner_outcome(error: BaseException) -> bool:
 
 def encode_result(result: object) -> msgspec.Raw:
     """Encode a handler's result. Raises `ResultNotStored`."""
+    if isinstance(result, msgspec.Raw):
+        return result
+    stored = result.stored if type(result) is Prepared else result
+    if isinstance(stored, ResultNotStored):
+        raise stored
     try:
-        if type(result) in _SCALARS:
-            encoded = _pack(result)
-        elif isinstance(result, msgspec.Raw):
-            return result
-        else:
-            encoded = escaped(encode_request(result.stored if type(result) is Prepared else result))
+        encoded = _pack(stored) if type(stored) in _SCALARS else escaped(encode_request(stored))
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
-        cause = error.__cause__ if isinstance(error, InvalidRequest) else None
-        raise ResultNotStored(_message(cause or error)) from None
+        encoded = _with_hints(stored, error)
     if len(encoded) > MAX_STORED_BYTES:
-        raise ResultNotStored(f"it has {len(encoded)} bytes")
+        raise ResultNotStored(
+            f"it has {len(encoded)} bytes; return at most 1 MiB, or 256 MiB with a store"
+        )
     return msgspec.Raw(encoded)
+
+
+def _with_hints(result: object, error: Exception) -> bytes:
+    """Encode a result that has a lone surrogate, or else raise the error that names its fault."""
+    from timeball.client.values.value_types import encode_message
+
+    try:
+        typed = encode_message(result)
+    except InvalidRequest as refusal:
+        raise ResultNotStored("result" + refusal.detail.removeprefix("value")) from None
+    except Exception:  # noqa: BLE001 (as in `encode_result`)
+        raise ResultNotStored(_message(error)) from None
+    return bytes(escaped(encode_request(typed)))
 
 
 async def check_result(result: object, context: ExecutionContext, blocking: bool) -> None:

@@ -140,7 +140,7 @@ def explain_encoding(value: Any, encode: Callable[[Any], bytes]) -> tuple[str, s
     else:
         detail = (
             f"a value of type {type(value).__qualname__} cannot be encoded; use built-in types, "
-            "dataclasses or msgspec structs"
+            "dataclasses or msgspec structs, or teach Timeball the class with app.codec"
         )
     return path.removeprefix(".")[:MAX_FIELD], detail
 

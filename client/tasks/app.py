@@ -29,10 +29,12 @@ from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.options import RunSettings, TaskDefaults, TaskKeywords
 from timeball.client.tasks.queues import QueueMethods
 from timeball.client.times import caller_level
+from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 _SCRIPTS = ("__main__", "__mp_main__")
 
 
@@ -109,6 +111,26 @@ class App(HookMethods, QueueMethods):
     def tasks(self) -> Mapping[str, Task[..., Any]]:
         """The tasks that have been defined so far, by name."""
         return MappingProxyType(self._tasks)
+
+    def codec(self, cls: type[T], encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
+        """Teach Timeball a class: ``app.codec(Money, str, Money.parse)``.
+
+        Its instances can then be any part of an argument, result, checkpoint, message or stream
+        item, with or without an annotation. Call this before the tasks that use the class, in a
+        module that every program imports. The apps of a process share their codecs.
+
+        Args:
+            cls: The class. The codec also gets the instances of its subclasses.
+            encode: Returns built-in types, such as a dict or bytes, or others that have a codec.
+            decode: Gets what `encode` returned, and returns an equal instance. The sender checks
+                that, and refuses the value otherwise.
+
+        Raises:
+            TypeError: `cls` is no class, or a function is missing.
+            ValueError: The class is a standard type, a task has already used it, or another app
+                has another codec for it.
+        """
+        codecs.register(codecs.Codec(cls, encode, decode, self.name))
 
     @overload
     def task(self, function: Callable[P, R], /) -> Task[P, R]: ...

@@ -24,14 +24,15 @@ from timeball.client.messages.validation import explain, suggestion
 from timeball.client.sensitive import MASK, Masker
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import (
-    Altered,
+    CODEC_HINT,
+    SURROGATES_HINT,
     apply_hints,
     convert,
     find_hints,
-    to_plain,
     with_native_types,
 )
 from timeball.client.values.plain import TypeHint as TypeHint
+from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import SimpleArguments
 from timeball.client.values.value_types import ANY, ValueType
 
@@ -113,10 +114,16 @@ class Parameters:
         that would not arrive as it is.
         """
         kind = self._partial_types.get(later) or self._define_partial(later)
-        plain = {
-            name: to_plain(value, f"{self._task}.{name}", max_bytes) for name, value in sent.items()
-        }
+        plain: dict[str, Any] = {}
         try:
+            for name, value in sent.items():
+                try:
+                    plain[name] = self.type_of(name).encode(
+                        value, f"{self._task}.{name}", max_bytes
+                    )
+                except Altered as altered:
+                    plain[name] = value  # for the mask
+                    raise altered.within(name) from None
             decoded = self._convert(plain, kind)
             hints = [
                 hint
@@ -124,10 +131,27 @@ class Parameters:
                 for hint in find_hints(name, value, decoded[name], self.type_of(name).choices)
             ]
             if hints:  # they must not carry a UUID, say, past the annotation `str`
-                self._convert(with_native_types(sent, paths=True), kind)
+                self._convert(self._with_own_types(sent, plain, hints), kind)
         except Altered as altered:
             raise InvalidRequest.at(*self._masked(altered, plain)) from None
         return plain, hints
+
+    def _with_own_types(
+        self, sent: Mapping[str, Any], plain: Mapping[str, Any], hints: list[TypeHint]
+    ) -> dict[str, Any]:
+        """Return the arguments with the types that their hints restore. Raises `Altered`."""
+        args = dict(plain)
+        halves = [hint for hint in hints if str(hint[0]).startswith(SURROGATES_HINT)]
+        has_codecs = any(str(hint[0]).startswith(CODEC_HINT) for hint in hints)
+        for name in {str(hint[1]) for hint in hints} - {str(hint[1]) for hint in halves}:
+            kind, value = self.type_of(name), sent[name]
+            try:
+                if has_codecs or kind.has_dumpers or kind.may_list_arrays:
+                    value = kind.adapt(value, strict=True)
+            except Altered as altered:
+                raise altered.within(name) from None
+            args[name] = with_native_types(value, paths=True)
+        return args
 
     def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
         """Return the keyword arguments for the function. Raises `InvalidArguments`."""

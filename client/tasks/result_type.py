@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.outcomes import Prepared
+from timeball.client.handlers.outcomes import Prepared, ResultNotStored
 from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     MAX_STORED_BYTES,
@@ -26,9 +26,11 @@ from timeball.client.messages import (
     split_result,
 )
 from timeball.client.transport.flow import encode_request
+from timeball.client.values import codecs, numpy_values
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys
-from timeball.client.values.plain import pack, with_native_types
+from timeball.client.values.plain import pack, to_plain, with_native_types
+from timeball.client.values.rewriting import Altered
 from timeball.client.values.value_types import (
     ANY,
     ValueType,
@@ -80,10 +82,10 @@ class ResultType:
         if type(result) in self.simple_types:
             return result
         try:
-            stored, packed = _pack(result, other_keys)
+            stored, packed = _pack(kind, result, other_keys)
             plain = stored if type(stored) in (bytes, str) else msgspec.msgpack.decode(packed)
-        except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
-            return result
+        except Exception as error:  # noqa: BLE001 (encoding runs the user's code)
+            return ResultNotStored(_fault(kind, result, error))
         if len(packed) > MAX_STORED_BYTES:
             return stored
         del packed
@@ -125,13 +127,26 @@ class ResultType:
         return kind, has_other_keys(kind.kind)
 
 
-def _pack(result: Any, other_keys: bool) -> tuple[Any, bytes]:
+def _pack(kind: ValueType, result: Any, other_keys: bool) -> tuple[Any, bytes]:
     """Return a result in a form that can be encoded, and its encoding."""
-    if not other_keys:
+    if not (other_keys or codecs.hidden or kind.has_dumpers):
         with suppress(InvalidRequest):
-            return result, encode_request(result)
-    packed = pack(with_native_types(result, str_keys=other_keys))
+            packed = encode_request(result)
+            if not (kind.may_list_arrays and numpy_values.has_array(packed)):
+                return result, packed
+    packed = pack(with_native_types(kind.adapt(result), str_keys=other_keys))
     return msgspec.msgpack.decode(packed), packed
+
+
+def _fault(kind: ValueType, result: Any, error: Exception) -> str:
+    """Return which part of a result cannot be encoded, and what to do."""
+    try:
+        to_plain(kind.adapt(result))
+    except Altered as altered:
+        return f"{altered.within('result').field}: {altered.detail}"
+    except Exception:  # noqa: BLE001, S110 (the same error again)
+        pass
+    return f"result: {type(error).__name__}: {error}"
 
 
 def _describe(result: Any, plain: Any, kind: ValueType) -> ResultTypes:

@@ -23,7 +23,6 @@ from timeball.client.messages.validation import explain_encoding
 from timeball.client.times import all_normalized, encode_time, normalized
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
-from timeball.client.values import pydantic_models
 
 T = TypeVar("T")
 
@@ -39,8 +38,11 @@ _INDEX_DIGITS = len(str(MAX_INDEX))
 
 
 def _encode_other(value: Any) -> object:
-    is_model = pydantic_models.is_model_class(type(value))
-    return pydantic_models.dump(value) if is_model else encode_time(value)
+    from timeball.client.values.plain import encode_extension
+    from timeball.client.values.rewriting import INSIDE
+
+    encoded = encode_extension(value)
+    return encode_time(value) if encoded is INSIDE else encoded
 
 
 encode = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode

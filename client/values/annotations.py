@@ -6,7 +6,8 @@ import dataclasses
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import abc
+from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace, UnionType
 from typing import (
     Annotated,
@@ -22,6 +23,10 @@ from typing import (
 import msgspec
 
 from timeball.client.values import pydantic_models
+
+LISTS = (list, abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence)
+SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
+MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -101,19 +106,36 @@ def fields_of(kind: Any) -> dict[str, Any] | None:
     elif (names := attributes_of(cls)) is None:
         return None
     parameters = getattr(cls, "__parameters__", ())
-    scope = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
-    hints = get_type_hints(cls, localns=scope or None, include_extras=True)
+    hints = _hints_of(cls)
     return {name: _substitute(hints.get(name, Any), parameters, get_args(kind)) for name in names}
 
 
-def parts(kind: Any, *, of_models: bool = False) -> Iterator[Any]:
-    """Yield a type and every type within it, once each. Raises NameError.
+@functools.lru_cache(maxsize=1_024)
+def _hints_of(cls: type) -> dict[str, Any]:
+    scope = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
+    return get_type_hints(cls, localns=scope or None, include_extras=True)
+
+
+def parts(kind: Any, *, of_models: bool = False) -> Sequence[Any]:
+    """Return a type and every type within it, once each. Raises NameError.
 
     The fields of Pydantic models are left out, unless `of_models` is set.
     """
-    found = [kind]
+    return (_cached_parts if is_hashable(kind) and not of_models else _parts)(kind, of_models)
+
+
+def is_hashable(kind: Any) -> bool:
+    """Return whether a type can be a key. The metadata of `Annotated` may forbid that."""
+    try:
+        hash(kind)
+    except TypeError:
+        return False
+    return True
+
+
+def _parts(kind: Any, of_models: bool) -> Sequence[Any]:
+    found, seen = [kind], set[Any]()
     for part in found:
-        yield part
         origin = get_origin(part)
         inner: Any
         if (expanded := expand(part)) is not part:
@@ -127,8 +149,17 @@ def parts(kind: Any, *, of_models: bool = False) -> Iterator[Any]:
         else:
             inner = () if origin is Literal else get_args(part)
         for each in inner:
-            if each not in found:
+            if is_hashable(each):
+                is_new = each not in seen and each != kind
+                seen.add(each)
+            else:
+                is_new = each not in found
+            if is_new:
                 found.append(each)
+    return found
+
+
+_cached_parts = functools.lru_cache(maxsize=1_024, typed=True)(_parts)
 
 
 def _substitute(kind: Any, parameters: tuple[Any, ...], arguments: tuple[Any, ...]) -> Any:

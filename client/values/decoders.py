@@ -1,7 +1,8 @@
 """Builds the function that converts a value that has travelled to an annotation.
 
 msgspec does that for most annotations, and Pydantic for unions of its models. This module combines
-them for the rest: other unions, `Iterable`, recursive aliases, and Pydantic's constraints.
+them for the rest: other unions, `Iterable`, recursive aliases, codecs and Pydantic's constraints.
+An annotation that this cannot decode is left to Pydantic, which then also encodes its values.
 """
 
 from __future__ import annotations
@@ -16,8 +17,11 @@ from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_o
 import msgspec
 
 from timeball.client.messages.validation import explain, one_of
-from timeball.client.values import pydantic_models
+from timeball.client.values import codecs, pydantic_models
 from timeball.client.values.annotations import (
+    LISTS,
+    MAPPINGS,
+    SETS,
     expand,
     fields_of,
     is_alias,
@@ -25,20 +29,27 @@ from timeball.client.values.annotations import (
     members,
     parts,
 )
-from timeball.client.values.plain import can_decode, convert, to_builtins, with_native_types
+from timeball.client.values.plain import (
+    add_tags,
+    can_decode,
+    convert,
+    decode_with,
+    remove_tags,
+    to_builtins,
+    with_native_types,
+)
 
 Decoder = Callable[[Any], Any]
 """Raises ValueError, which says where the value differs from the annotation."""
 
-LISTS = (list, abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence)
-SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
 _COLLECTIONS: dict[Any, type] = {
     **dict.fromkeys(LISTS, list),
     **dict.fromkeys(SETS, set),
     frozenset: frozenset,
     tuple: tuple,
 }
-MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+_NOT_DATA = (abc.Callable, abc.Iterator, abc.Generator, type)
+"""Pydantic accepts these annotations, but could not serialise their values."""
 
 
 def needs_only_msgspec(kind: Any) -> bool:
@@ -49,7 +60,10 @@ def needs_only_msgspec(kind: Any) -> bool:
 class Decoders:
     """Builds the decoders of one annotation and its parts."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_pydantic: bool = True) -> None:
+        self._with_pydantic = with_pydantic
+        self.dumpers: list[tuple[Any, pydantic_models.Convert]] = []
+        """The parts that only Pydantic can encode, each with the function that does."""
         self.choices: dict[str, type] = {}
         """The classes in unions whose members may look alike once they have travelled."""
         self._built: list[tuple[Any, list[Decoder]]] = []
@@ -68,12 +82,12 @@ class Decoders:
         if needs_only_msgspec(kind):
             return partial(_convert, kind)
         origin, args = get_origin(kind) or kind, get_args(kind)
-        if not _msgspec_decodes(kind) and any(map(pydantic_models.is_model_class, _outer(kind))):
+        if (codec := codecs.find(kind)) is not None:
+            return partial(decode_with, codec)
+        if self._with_pydantic and not _msgspec_decodes(kind) and _suits_pydantic(kind):
             with suppress(TypeError):
-                load = pydantic_models.loader(kind)
-                for part in _outer(kind):
-                    self._note_choices(part)
-                return load
+                if (load := self._by_pydantic(kind)) is not None:
+                    return load
         if origin is Annotated:
             return self._annotated(kind)
         if origin in (Required, NotRequired, Final):
@@ -86,10 +100,29 @@ class Decoders:
             return partial(_tuple, [self.build(each) for each in args])
         if origin in _COLLECTIONS:
             return partial(_collection, _COLLECTIONS[origin], self.build(args[0] if args else Any))
+        if origin in MAPPINGS and codecs.find(args[0]):
+            return partial(_coded_keys, self.build(args[0]), self.build(args[1]))
         if origin in MAPPINGS and needs_only_msgspec(keys := dict[_bare(args[0]), Any]):  # type: ignore[misc]
             check = pydantic_models.checker(args[0]) if _bare(args[0]) is not args[0] else None
             return partial(_mapping, keys, check, self.build(args[1]))
         raise TypeError(_name(kind))
+
+    def _by_pydantic(self, kind: Any) -> Decoder | None:
+        try:
+            Decoders(with_pydantic=False).build(kind)
+        except TypeError:
+            dump, load = pydantic_models.converters(kind, add_tags, remove_tags)
+            self.dumpers.append((kind, dump))
+            # Its validators may choose another class, such as a subclass.
+            found = [get_origin(part) or part for part in parts(kind, of_models=True)]
+            self.choices |= {each.__name__: each for each in found if _is_choice(each)}
+            return load
+        if not any(map(pydantic_models.is_model_class, _outer(kind))):
+            return None
+        _, load = pydantic_models.converters(kind, add_tags, remove_tags)
+        for part in _outer(kind):
+            self._note_choices(part)
+        return load
 
     def _annotated(self, kind: Any) -> Decoder:
         base, *metadata = get_args(kind)
@@ -99,7 +132,7 @@ class Decoders:
             limited = Annotated[(get_origin(base) or base, *limits)]  # type: ignore[valid-type]
             msgspec.json.Decoder(limited)
             decode = partial(_checked_first, partial(_convert, limited), decode)
-        if pydantic_models.has_constraints(kind):
+        if self._with_pydantic and pydantic_models.has_constraints(kind):
             decode = partial(_checked_after, pydantic_models.checker(kind), decode)
         return decode
 
@@ -120,7 +153,7 @@ class Decoders:
         if _msgspec_decodes(kind):
             checks = {n: self.build(f) for n, f in fields.items() if not needs_only_msgspec(f)}
             return partial(_checked_after, partial(_check_fields, checks), partial(_convert, kind))
-        if issubclass(cls, msgspec.Struct):
+        if issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like:
             raise TypeError(f"{cls.__qualname__}, a struct with a field that msgspec cannot decode")
         return partial(_record, cls, {name: self.build(each) for name, each in fields.items()})
 
@@ -181,12 +214,20 @@ def _mapping(keys: Any, check: Decoder | None, decode: Decoder, plain: Any) -> d
     return {key: _at(key, decode, item) for key, item in items.items()}
 
 
+def _coded_keys(decode_key: Decoder, decode: Decoder, plain: Any) -> dict[Any, Any]:
+    items = _convert(dict, plain).items()
+    return {_at(f"key {key!r}", decode_key, key): _at(key, decode, item) for key, item in items}
+
+
 def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
     if issubclass(cls, tuple):
         if len(items := _convert(list, plain)) > len(decoders):
             raise ValueError(f"expected {len(decoders)} items, got {len(items)}")
         plain = dict(zip(decoders, items, strict=False))
-    given = _convert(dict[str, Any], plain).items()
+    given: Any = _convert(dict[str, Any], plain).items()
+    if issubclass(cls, msgspec.Struct):
+        names = dict(zip(cls.__struct_encode_fields__, cls.__struct_fields__, strict=True))
+        given = [(names.get(name), item) for name, item in given]
     values = {name: _at(name, decoders[name], item) for name, item in given if name in decoders}
     if is_typed_dict(cls) and (missing := cls.__required_keys__ - values.keys()):
         raise ValueError(f"{min(missing)}: required field is missing")
@@ -234,11 +275,27 @@ def _unordered(plain: Any) -> str:
 def _msgspec_decodes(kind: Any) -> bool:
     if any(is_alias(part) and part in parts(expand(part)) for part in parts(kind)):
         return False  # it would recurse without end
+    if codecs.hidden and _has_hidden_codec(kind):
+        return False
     try:
         msgspec.json.Decoder(kind)
         return not any(map(_is_unsupported, _msgspec_parts(kind)))
     except (TypeError, NotImplementedError):
         return False
+
+
+def _has_hidden_codec(kind: Any) -> bool:
+    return any(codec and codec.cls in codecs.hidden for codec in map(codecs.find, parts(kind)))
+
+
+def _suits_pydantic(kind: Any) -> bool:
+    """Pydantic would ignore a codec, make an `Iterable` an iterator, and not read a tuple key."""
+    if (get_origin(kind) or kind) is abc.Iterable or _has_hidden_codec(kind):
+        return False
+    keys = [key for x in parts(kind) if get_origin(x) in MAPPINGS for key in get_args(x)[:1]]
+    if any((get_origin(key) or key) in _COLLECTIONS for key in keys):
+        return False
+    return not any((get_origin(part) or part) in _NOT_DATA for part in parts(kind))
 
 
 def _msgspec_parts(kind: Any) -> Iterator[msgspec.inspect.Type]:

@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-import functools
+import base64
+import copy
 import math
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path, PurePath, PurePosixPath
-from typing import Any
+from typing import Any, get_origin
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 
-from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_STORED_BYTES, SMALL_VALUE_BYTES
+from timeball.client.messages import SMALL_VALUE_BYTES, TYPES_KEY, split_result
 from timeball.client.times import encode_time, standard_class
-from timeball.client.values import pydantic_models
+from timeball.client.values import codecs, numpy_values, pydantic_models
 from timeball.client.values.annotations import attributes_of
+from timeball.client.values.codecs import Codec
+from timeball.client.values.pydantic_models import TAG
+from timeball.client.values.rewriting import INSIDE, Altered, Place, rewrite, set_field
 
 TypeHint = list[str | int]
-_Path = tuple[str | int, ...]
 
 MAX_DEPTH = 62
 """Maximum nesting of one argument: a payload may be 64 levels deep, and the envelope uses two."""
@@ -36,30 +39,101 @@ _SCALARS: dict[str, type] = {
 _NATIVE = (bytes, bytearray, memoryview, *_TIMES, UUID, Decimal)
 _CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
+_NUMPY_SCALAR = "numpy.generic"
 _UNSET_FIELDS = "unset:"
 """Begins a hint that lists the fields of a Pydantic model that were left at their defaults."""
+CODEC_HINT = "codec:"
+"""Begins a hint that names a class whose codec decodes the value."""
+_FIELDS = "fields:"
+"""Like `CODEC_HINT`, where Pydantic has written the object's fields instead of using the codec."""
+_DTYPE = "dtype:"
+"""Begins a hint with the dtype of an array that a Pydantic serialiser has written as lists."""
+SURROGATES_HINT = "surrogates:"
+"""Begins a hint that lists the lone surrogates of a string, which is stored with U+FFFD instead."""
+_BYTES_AS: dict[str, pydantic_models.Convert] = {
+    "bytes:utf8": str.encode,
+    "bytes:url": base64.urlsafe_b64decode,
+}
+"""The hints for Pydantic's ways of writing bytes in a field of type `Any`."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _EXACT = frozenset({str, int, bool, type(None)})
 """Types whose values always travel unchanged."""
+_COMMON = frozenset({*_EXACT, float, dict, *_CONTAINERS.values(), *_NATIVE})
+REMEDY = (
+    "use built-in types, dataclasses, msgspec structs or Pydantic's types, or teach Timeball the "
+    "class with app.codec(cls, encode, decode)"
+)
 
 
 # --- encoding --------------------------------------------------------------------------------
 
 
-class Altered(Exception):
-    """A value would not arrive as it is."""
+def encode_extension(value: Any) -> Any:
+    """Encode a value that has a codec, or is numpy's or a model; else `INSIDE`. Raises Altered."""
+    kind = type(value)
+    if (codec := codecs.find(kind)) is not None:
+        return _encode_with(codec, value)
+    if numpy_values.is_scalar_class(kind):
+        item = numpy_values.item_of(value)
+        return _encode_with(codecs.named("numpy:ndarray"), value) if item is None else item
+    if pydantic_models.is_model_class(kind):
+        return dumped(lambda model: pydantic_models.dump(model, add_tags), value)
+    return INSIDE
 
-    def __init__(self, detail: str, path: _Path = ()) -> None:
-        self.detail = detail
-        self.path = path
 
-    @property
-    def field(self) -> str:
-        """The part of the value, such as `order.lines[2]`."""
-        return "".join(f"[{at}]" if isinstance(at, int) else f".{at}" for at in self.path)[1:]
+def dumped(dump: pydantic_models.Convert, value: Any) -> Any:
+    """Return what Pydantic makes of a value. Raises `Altered`."""
+    try:
+        return dump(value)
+    except Altered:
+        raise
+    except (ValueError, TypeError) as error:
+        raise Altered(f"Pydantic cannot serialise this {type(value).__name__}: {error}") from None
+
+
+def _encode_with(codec: Codec, value: Any) -> Any:
+    """What `encode` returns travels like a value without an annotation, with hints of its own."""
+    what = f"the codec of {codec.cls.__qualname__}"
+    try:
+        encoded = codec.encode(value)
+    except Exception as error:  # noqa: BLE001 (the user's code)
+        detail = f"{what} raised {type(error).__name__}: {error}" if codec.app else str(error)
+        raise Altered(detail) from None
+    if not codec.app:
+        return encoded
+    if isinstance(encoded, codec.cls) and type(encoded) is type(value):
+        raise Altered(f"{what} must encode it as another type, such as a dict, a string or bytes")
+    try:
+        plain = to_plain(encoded)[0]
+        hints = find_hints("result", encoded, plain, {})
+    except Altered as altered:
+        raise Altered(f"{what} must encode it as built-in types: {altered.detail}") from None
+    if hints or split_result(plain)[1] is not None:
+        return {TYPES_KEY: {"hints": hints}, "value": plain}
+    return plain
+
+
+def add_tags(value: Any) -> Any:
+    """Return the data of Pydantic's Python mode as JSON, with a tag where that needs one."""
+
+    def tagged(part: Any, _: Any) -> Any:
+        if (codec := codecs.find(type(part))) is not None:
+            return {TAG: [codec.name, _encode_with(codec, part)]}
+        if isinstance(part, bytes | bytearray):
+            return {TAG: ["bytes", base64.b64encode(part).decode()]}
+        if isinstance(part, dict | list | tuple | set | frozenset | str | int | float | None):
+            return INSIDE
+        with suppress(ValueError):
+            return pydantic_models.to_json(part)
+        return _encode_other(part)
+
+    return rewrite(value, tagged)
 
 
 def _encode_other(value: Any) -> Any:
+    if (encoded := encode_extension(value)) is not INSIDE:
+        return encoded
     if isinstance(value, ZoneInfo) and value.key:
         return value.key
     if isinstance(value, PurePath):
@@ -75,53 +149,87 @@ def _encode_other(value: Any) -> Any:
             f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "
             "argument, or a list that holds only outputs"
         )
-    if pydantic_models.is_model_class(type(value)):
-        try:
-            return pydantic_models.dump(value)
-        except ValueError as error:
-            raise Altered(f"this {type(value).__name__} cannot be sent as JSON: {error}") from None
-    raise Altered(
-        f"a value of type {type(value).__qualname__} cannot be sent; use built-in types, "
-        "dataclasses, msgspec structs or Pydantic models"
-    )
+    raise Altered(f"a value of type {type(value).__qualname__} cannot be sent; {REMEDY}")
 
 
-pack = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
-to_builtins = functools.partial(msgspec.to_builtins, str_keys=True, enc_hook=_encode_other)
+def _encode_hidden(value: Any, _: Any) -> Any:
+    codec = codecs.find(type(value))
+    return _encode_with(codec, value) if codec and codec.cls in codecs.hidden else INSIDE
 
 
-def to_plain(value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
-    """Return a value as a worker will find it in the payload. Raises `InvalidRequest`."""
+_pack = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
+
+
+def to_builtins(value: Any, kept: tuple[type, ...] = (), str_keys: bool = True) -> Any:
+    """Return a value as the types of JSON and those in `kept`."""
+    if codecs.hidden:
+        value = rewrite(value, _encode_hidden)
+    return msgspec.to_builtins(value, str_keys=str_keys, builtin_types=kept, enc_hook=_encode_other)
+
+
+def pack(builtins: Any) -> bytes:
+    """Encode a value as MessagePack, which cannot hold a lone surrogate; a hint restores that."""
+    try:
+        return _pack(builtins)
+    except UnicodeError:
+        return _pack(rewrite(builtins, _without_surrogates))
+
+
+def _without_surrogates(value: Any, _: Any) -> Any:
+    return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) else INSIDE
+
+
+def to_plain(value: Any) -> tuple[Any, bytes]:
+    """Return a value as a worker will find it in a payload, and its encoding. Raises `Altered`."""
     try:
         # Base64 would copy large bytes, and make them a third larger than their limit allows.
         if type(value) in _EXACT or (type(value) is bytes and len(value) > SMALL_VALUE_BYTES):
-            plain, packed = value, pack(value)
-        else:
-            packed = pack(to_builtins(value))
-            plain = msgspec.msgpack.decode(packed)
-            _check_storable(plain, 1)
-    except Altered as altered:
-        detail = altered.detail
-    except OverflowError:
-        detail = "an integer does not fit in 64 bits; send it as a string or a Decimal"
-    except UnicodeError:
-        detail = "a string contains a lone surrogate, which is not valid Unicode; send bytes"
+            with suppress(UnicodeError):
+                return value, _pack(value)
+        packed = pack(to_builtins(value))
+        plain = msgspec.msgpack.decode(packed)
+        _check_storable(plain, 1)
     except RecursionError:
         detail = f"the value contains itself, or is nested more than {MAX_DEPTH} deep"
-    except (TypeError, ValueError):
-        detail = "a dict key or an enum value has an unsupported type; use strings or numbers"
-    else:
-        if len(packed) <= max_bytes:
-            return plain
-        detail = f"{len(packed)} bytes, but a value has at most {MAX_STORED_BYTES}"
-        raise TooLarge.at(field, f"{detail}; pass a reference to the data")
-    raise InvalidRequest.at(field, detail)
+        raise Altered(detail) from None
+    except (TypeError, ValueError, OverflowError) as error:
+        raise _located(value, error) from None
+    return plain, packed
+
+
+def _located(value: Any, error: Exception) -> Altered:
+    """Return the error of the innermost part that cannot be encoded. msgspec names none."""
+
+    def check(part: Any, _: Any) -> Any:
+        is_nested = isinstance(part, dict | list | tuple | set | frozenset)
+        if (is_nested or attributes_of(type(part))) and codecs.find(type(part)) is None:
+            return INSIDE
+        try:
+            _check_storable(msgspec.msgpack.decode(pack(to_builtins(part))), 1)
+        except (TypeError, ValueError, OverflowError) as inner:
+            raise _explained(inner) from None
+        return part
+
+    try:
+        with suppress(RecursionError):
+            rewrite(value, check)
+    except Altered as altered:
+        return altered
+    return _explained(error)
+
+
+def _explained(error: Exception) -> Altered:
+    if isinstance(error, Altered):
+        return error
+    if isinstance(error, OverflowError):
+        return Altered("an integer does not fit in 64 bits; send it as a string or a Decimal")
+    return Altered("a dict key or an enum value has an unsupported type; use strings or numbers")
 
 
 def with_native_types(value: Any, *, paths: bool = False, str_keys: bool = True) -> Any:
     """Return a value as built-in types, but keep those that would travel as strings."""
     kept = (*_NATIVE, type(Path()), PurePosixPath) if paths else _NATIVE
-    return to_builtins(value, builtin_types=kept, str_keys=str_keys)
+    return to_builtins(value, kept, str_keys)
 
 
 def find_hints(name: str, sent: Any, decoded: Any, choices: Mapping[str, type]) -> list[TypeHint]:
@@ -143,6 +251,8 @@ def can_decode(kind: type) -> bool:
     """Return whether `decode_other` knows a type."""
     return (
         kind in (ZoneInfo, object)
+        or codecs.find(kind) is not None
+        or numpy_values.is_scalar_class(kind)
         or _is_standard_time(kind)
         or pydantic_models.is_model_class(kind)
         or (isinstance(kind, type) and issubclass(kind, PurePath | str))
@@ -158,10 +268,16 @@ def _is_standard_time(kind: type) -> bool:
 
 def decode_other(kind: type, value: Any) -> Any:
     """Convert a value to a type that msgspec does not know."""
+    if (codec := codecs.find(kind)) is not None:
+        return decode_with(codec, value)
     if _is_standard_time(kind):
         return msgspec.convert(value, standard_class(kind))
     if pydantic_models.is_model_class(kind):
-        return pydantic_models.load(kind, value)
+        return pydantic_models.load(kind, value, remove_tags)
+    if numpy_values.is_scalar_class(kind := get_origin(kind) or kind):
+        if isinstance(value, dict):
+            return decode_with(codecs.named("numpy:ndarray"), value)[()]
+        return numpy_values.to_scalar(kind, value)
     if issubclass(kind, PurePath | str) and isinstance(value, PurePath | str):
         return kind(value)
     if kind is not ZoneInfo:
@@ -170,6 +286,32 @@ def decode_other(kind: type, value: Any) -> Any:
         return ZoneInfo(value)
     except (LookupError, ValueError, TypeError, OSError):
         raise ValueError(f"expected an IANA time zone, got {value!r}") from None
+
+
+def decode_with(codec: Codec, plain: Any) -> Any:
+    """Convert a value that has travelled with a codec. Raises ValueError."""
+    encoded, types = split_result(copy.deepcopy(plain) if codec.app else plain)
+    values = {"result": encoded}
+    apply_hints(values, types.hints if types else (), {})
+    try:
+        return codec.decode(values["result"])
+    except Exception as error:  # noqa: BLE001 (the user's code)
+        raise ValueError(
+            f"the codec of {codec.cls.__qualname__} raised {type(error).__name__}: {error}"
+        ) from None
+
+
+def remove_tags(plain: Any) -> Any:
+    """Reverse `add_tags`, as far as Pydantic's validation does not. Raises ValueError."""
+
+    def untagged(part: Any, _: Any) -> Any:
+        if type(part) is not dict or list(part) != [TAG]:
+            return INSIDE
+        name, encoded = msgspec.convert(part[TAG], tuple[str, Any])
+        is_bytes = name == "bytes"
+        return convert(encoded, bytes) if is_bytes else decode_with(codecs.named(name), encoded)
+
+    return rewrite(plain, untagged)
 
 
 def _check_storable(plain: Any, depth: int) -> None:
@@ -185,16 +327,23 @@ def _check_storable(plain: Any, depth: int) -> None:
 
 
 def _compare(
-    sent: Any, decoded: Any, path: _Path, hints: list[TypeHint], choices: Mapping[str, type]
+    sent: Any, decoded: Any, path: Place, hints: list[TypeHint], choices: Mapping[str, type]
 ) -> None:
     """Add the hints that make `decoded` equal to `sent`, innermost first. Raises `Altered`."""
     kind = type(sent)
     if (kind in _EXACT or kind is float) and kind is type(decoded) and sent == decoded:
         return
+    if kind not in _COMMON:
+        if (codec := codecs.find(kind)) is not None:
+            _compare_coded(codec, sent, decoded, path, hints, choices)
+            return
+        if numpy_values.is_scalar_class(kind):
+            _compare_scalar(sent, decoded, path, hints, choices)
+            return
     if isinstance(sent, date):
         kind = standard_class(kind)
     if kind is not type(decoded) and choices.get(kind.__name__) is kind:
-        with suppress(msgspec.ValidationError, TypeError):
+        with suppress(ValueError, TypeError):
             decoded = _retyped(decoded, _CHOICE + kind.__name__, choices)
             hints.append([_CHOICE + kind.__name__, *path])
     if isinstance(sent, dict) and isinstance(decoded, dict):
@@ -216,30 +365,127 @@ def _compare(
     elif kind is type(decoded) and pydantic_models.is_model_class(kind):
         for name in kind.model_fields:
             _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints, choices)
-        if sent.model_extra != decoded.model_extra:
+        if not _is_same(sent.model_extra, decoded.model_extra):
             raise Altered("the model's extra fields would not arrive as they are", path)
-        if sent.__pydantic_private__ != decoded.__pydantic_private__:
+        if not _is_same(sent.__pydantic_private__, decoded.__pydantic_private__):
             raise Altered("the model's private attributes would be lost; make them fields", path)
         if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
             hints.append([_UNSET_FIELDS + ",".join(unset), *path])
     elif kind is type(decoded) and (names := _field_names(sent)) is not None:
         for name in names:
-            _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints, choices)
+            if not _is_cache(kind, name):
+                inner = getattr(decoded, name)
+                _compare(getattr(sent, name), inner, (*path, name), hints, choices)
     elif not _equal(sent, decoded):
-        name = kind.__name__
-        if _SCALARS.get(name) is kind and isinstance(decoded, str):
-            with suppress(msgspec.ValidationError):  # a validator has changed it
-                decoded = _retyped(decoded, name, choices)
-            hints.append([name, *path])
-        if not _equal(sent, decoded):
-            if "Secret" in name and kind.__module__.startswith("pydantic"):
-                raise Altered("a secret would arrive masked; pass a reference to it", path)
-            arrives = type(decoded).__name__
-            raise Altered(
-                f"this {name} would arrive as {'a different ' if arrives == name else ''}{arrives}"
-                "; pass the type that the annotation names, or annotate the type that you pass",
-                path,
+        for name in _hints_for(sent, kind) if isinstance(decoded, str) else ():
+            with suppress(ValueError):  # a validator has changed it
+                if _equal(sent, _retyped(decoded, name, choices)):
+                    hints.append([name, *path])
+                    return
+        raise _different(sent, decoded, path)
+
+
+def _hints_for(sent: Any, kind: type) -> Iterator[str]:
+    """Yield the hints that may restore a value from a string."""
+    if _SCALARS.get(kind.__name__) is kind:
+        yield kind.__name__
+    if kind is bytes:
+        yield from _BYTES_AS
+    if isinstance(sent, str) and (found := list(_SURROGATE.finditer(sent))):
+        yield SURROGATES_HINT + ",".join(f"{each.start()}={ord(each[0]):x}" for each in found)
+
+
+def _different(sent: Any, decoded: Any, path: Place) -> Altered:
+    name, arrives = type(sent).__name__, type(decoded).__name__
+    if "Secret" in name and type(sent).__module__.startswith("pydantic"):
+        return Altered("a secret would arrive masked; pass a reference to it", path)
+    remedy = "pass the type that the annotation names, or annotate the type that you pass"
+    if arrives == name:
+        arrives = f"a different {name}"
+    elif type(decoded) in _COMMON and type(sent) not in _COMMON:
+        remedy += ", or teach Timeball the class with app.codec(cls, encode, decode)"
+    return Altered(f"this {name} would arrive as {arrives}; {remedy}", path)
+
+
+def _compare_coded(
+    codec: Codec,
+    sent: Any,
+    decoded: Any,
+    path: Place,
+    hints: list[TypeHint],
+    choices: Mapping[str, type],
+) -> None:
+    if not codec.app and isinstance(decoded, list | tuple | int | float):  # annotated so
+        _compare(sent.tolist(), decoded, path, [], choices)
+        return
+    if _is_restored(codec, sent, decoded):
+        return
+    names = [
+        CODEC_HINT + codec.name,
+        _FIELDS + codec.name if codec.app else _DTYPE + sent.dtype.str,
+    ]
+    faults = []
+    for name in names:
+        try:
+            if _is_restored(codec, sent, restored := _retyped(decoded, name, choices)):
+                hints.append([name, *path])
+                return
+            faults.append(
+                f"this {type(sent).__name__} would arrive as a different {type(restored).__name__}"
             )
+        except (ValueError, TypeError, AttributeError) as error:
+            faults.append(str(error))
+    remedy = f"give {type(sent).__name__} a codec whose decode(encode(value)) equals the value"
+    raise Altered(f"{faults[0]}; {remedy}", path)
+
+
+def _is_restored(codec: Codec, sent: Any, decoded: Any) -> bool:
+    """A class that cannot say whether two instances are equal is compared in its encoded form."""
+    if not codec.app:
+        return numpy_values.are_equal(sent, decoded)
+    if type(sent) is not type(decoded):
+        return False
+    if (verdict := _own_verdict(sent, decoded)) is not None:
+        return verdict
+    return bool(_encode_with(codec, sent) == _encode_with(codec, decoded))
+
+
+def _compare_scalar(
+    sent: Any, decoded: Any, path: Place, hints: list[TypeHint], choices: Mapping[str, type]
+) -> None:
+    """One of numpy's scalars arrives as the annotated type, or else as the built-in one."""
+    if (item := numpy_values.item_of(sent)) is not None:
+        if numpy_values.is_scalar_class(type(decoded)):
+            decoded = numpy_values.item_of(decoded)
+        _compare(item, decoded, path, hints, choices)
+    elif isinstance(decoded, dict):
+        hints.append([_CHOICE + _NUMPY_SCALAR, *path])
+    elif not numpy_values.are_equal(sent, decoded):
+        raise _different(sent, decoded, path)
+
+
+def _is_cache(kind: type, name: str) -> bool:
+    """Whether a dataclass declares that a private field is no part of its value."""
+    field = getattr(kind, "__dataclass_fields__", {}).get(name) if name[0] == "_" else None
+    return field is not None and not field.compare
+
+
+def _is_same(sent: Any, decoded: Any) -> bool:
+    """Like `==`, also for values that hold arrays."""
+    if (verdict := _own_verdict(sent, decoded)) is not None:
+        return verdict
+    return _is_same_state(sent, decoded)
+
+
+def _own_verdict(sent: Any, decoded: Any) -> bool | None:
+    """Return what `==` says; None if it compares identities or items, as with a data frame."""
+    if sent is not None and not any("__eq__" in vars(each) for each in type(sent).__mro__[:-1]):
+        return None
+    try:
+        verdict = sent == decoded
+    except Exception:  # noqa: BLE001 (it has asked for the truth of an array)
+        return None
+    return verdict if type(verdict) is bool else None
 
 
 def _field_names(record: Any) -> Sequence[str] | None:
@@ -255,7 +501,27 @@ def _equal(sent: Any, decoded: Any) -> bool:
         return sent - _EPOCH == decoded - _EPOCH
     if isinstance(sent, Decimal):
         return isinstance(decoded, Decimal) and sent.compare_total(decoded) == 0
-    return bool(sent == decoded)
+    if (verdict := _own_verdict(sent, decoded)) is not None:
+        return verdict
+    if numpy_values.is_scalar_class(type(decoded)):
+        return bool(sent == numpy_values.item_of(decoded))
+    if type(sent) is not type(decoded):
+        return False
+    if hasattr(sent, "equals"):  # data frames and tables
+        return bool(sent.equals(decoded))
+    if hasattr(sent, "tolist"):  # tensors
+        return bool(sent.tolist() == decoded.tolist())
+    state = object.__getstate__(sent)  # the attributes, with those in slots
+    if sent is decoded or state is None:
+        return sent is decoded
+    return _is_same_state(state, object.__getstate__(decoded))
+
+
+def _is_same_state(sent: Any, decoded: Any) -> bool:
+    try:
+        return not find_hints("", sent, decoded, {})
+    except Altered:
+        return False
 
 
 # --- decoding --------------------------------------------------------------------------------
@@ -266,6 +532,8 @@ def apply_hints(
 ) -> None:
     """Restore the types of decoded values, whose `choices` are given by name. Raises ValueError."""
     for hint in hints:
+        if hint and str(hint[0]).startswith((CODEC_HINT, _FIELDS)):
+            codecs.named(str(hint[0]).partition(":")[2])  # its error says what to do
         try:
             _restore(values, hint[1:], str(hint[0]), choices.get(str(hint[1]), {}))
         except (LookupError, TypeError, ValueError, AttributeError):
@@ -285,16 +553,33 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
         value[key] = _restore(value[key], rest, name, choices)
     elif step not in (_field_names(value) or ()):
         raise LookupError(step)
-    elif isinstance(value, msgspec.Struct):
-        msgspec.structs.force_setattr(
-            value, step, _restore(getattr(value, step), rest, name, choices)
-        )
     else:
-        object.__setattr__(value, step, _restore(getattr(value, step), rest, name, choices))
+        set_field(value, step, _restore(getattr(value, step), rest, name, choices))
     return value
 
 
 def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
+    prefix, _, rest = name.partition(":")
+    if f"{prefix}:" in (CODEC_HINT, _FIELDS):
+        codec = codecs.named(rest)
+        if isinstance(value, codec.cls):  # the reader's annotation has decoded it
+            return value
+        if name.startswith(_FIELDS):
+            return pydantic_models.converters(codec.cls, add_tags, remove_tags)[1](value)
+        return decode_with(codec, to_builtins(value))
+    if name.startswith(_DTYPE):
+        return value.astype(rest)
+    if name.startswith(SURROGATES_HINT):
+        characters = list(value)
+        for index, _, code in (each.partition("=") for each in rest.split(",")):
+            characters[int(index)] = chr(int(code, 16))
+        return "".join(characters)
+    if name in _BYTES_AS:
+        return _BYTES_AS[name](value)
+    if name == _CHOICE + _NUMPY_SCALAR:
+        return decode_with(codecs.named("numpy:ndarray"), value)[()]
+    if name == _CHOICE + "str" and type(value) is str:
+        return value
     if name.startswith(_CHOICE):
         return convert(to_builtins(value), choices[name.removeprefix(_CHOICE)])
     if name in _CONTAINERS:

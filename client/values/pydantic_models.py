@@ -1,6 +1,9 @@
-"""Converts Pydantic models to and from JSON-compatible data.
+"""Converts Pydantic's models, and the other types that it supports, to and from plain data.
 
-Pydantic is optional and never imported first here: a program that has a model has imported it.
+Pydantic is optional. It is imported here only for an annotation that nothing else can decode.
+
+The data is Pydantic's own JSON. If that cannot hold a value, such as bytes that are no text or an
+array, it is what Pydantic's Python mode gives, with each such part in a `{TAG: ...}`.
 """
 
 from __future__ import annotations
@@ -16,14 +19,18 @@ import msgspec
 if TYPE_CHECKING:
     from pydantic import BaseModel, TypeAdapter
 
+TAG = "$typed"
+Convert = Callable[[Any], Any]
+
 
 def is_model_class(kind: object) -> TypeGuard[type[BaseModel]]:
     """Return whether `kind` is a Pydantic 2 model class."""
-    main = sys.modules.get("pydantic.main")
+    # Another thread may be in the middle of importing the module.
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
     return (
-        main is not None
+        base is not None
         and isinstance(kind, type)
-        and issubclass(kind, main.BaseModel)
+        and issubclass(kind, base)
         and hasattr(kind, "model_dump")
     )
 
@@ -40,13 +47,38 @@ def _is_constraint(metadata: object) -> bool:
     return not packages.isdisjoint({"pydantic", "annotated_types"})
 
 
-def dump(model: BaseModel) -> Any:
+def dump(model: BaseModel, add_tags: Convert) -> Any:
     """Return a model as JSON-compatible data. Raises ValueError.
 
     The keys are its field names, unless `load` would take one of them for another field's alias.
     """
     by_alias = _has_ambiguous_names(type(model))
-    return model.model_dump(mode="json", by_alias=by_alias, round_trip=True, warnings=False)
+    return _dump(functools.partial(model.model_dump, by_alias=by_alias), add_tags)
+
+
+def converters(annotation: Any, add_tags: Convert, remove_tags: Convert) -> tuple[Convert, Convert]:
+    """Return functions like `dump` and `load` for an annotation. Raises TypeError."""
+    adapter = _adapter(annotation)
+
+    def dump_value(value: Any) -> Any:
+        return _dump(functools.partial(adapter.dump_python, value, by_alias=False), add_tags)
+
+    validators = adapter.validate_json, adapter.validate_python
+    return dump_value, functools.partial(_validate, *validators, remove_tags)
+
+
+def _dump(serialise: Callable[..., Any], add_tags: Convert) -> Any:
+    try:
+        return serialise(mode="json", round_trip=True, warnings=False)
+    except (ValueError, TypeError):
+        return add_tags(serialise(mode="python", round_trip=True, warnings=False))
+
+
+def to_json(value: Any) -> Any:
+    """Return the JSON form of a single value, such as a URL. Raises ValueError."""
+    from pydantic_core import to_jsonable_python
+
+    return to_jsonable_python(value)
 
 
 @functools.lru_cache(maxsize=1_024)
@@ -55,14 +87,9 @@ def _has_ambiguous_names(kind: type[BaseModel]) -> bool:
     return any(field.alias != name and field.alias in fields for name, field in fields.items())
 
 
-def load(kind: type[BaseModel], plain: Any) -> BaseModel:
+def load(kind: type[BaseModel], plain: Any, remove_tags: Convert) -> Any:
     """Validate data from `dump` as a model. Raises ValueError."""
-    return _validate(kind.model_validate_json, plain)  # type: ignore[no-any-return]
-
-
-def loader(annotation: Any) -> Callable[[Any], Any]:
-    """Return a function like `load` for any annotation that Pydantic supports. Raises TypeError."""
-    return functools.partial(_validate, _adapter(annotation).validate_json)
+    return _validate(kind.model_validate_json, kind.model_validate, remove_tags, plain)
 
 
 def checker(annotation: Any) -> Callable[[Any], None]:
@@ -93,10 +120,15 @@ def _adapter(annotation: Any) -> TypeAdapter[Any]:
         raise TypeError(error.message.partition(". ")[0]) from None
 
 
-def _validate(validate_json: Callable[..., Any], plain: Any) -> Any:
+def _validate(
+    from_json: Callable[..., Any], from_python: Callable[..., Any], remove_tags: Convert, plain: Any
+) -> Any:
     """Validate as JSON, in which even a strict model accepts a string for a date or a UUID."""
+    encoded = msgspec.json.encode(plain, enc_hook=str)
     with _explained():
-        return validate_json(msgspec.json.encode(plain, enc_hook=str), by_name=True)
+        if f'{{"{TAG}":'.encode() in encoded:
+            return from_python(remove_tags(plain), strict=False, by_name=True)
+        return from_json(encoded, by_name=True)
 
 
 @contextmanager

@@ -11,21 +11,25 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin
 
-from timeball.client.errors import InvalidRequest
-from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
-from timeball.client.values.annotations import expand, members, parts, resolve
-from timeball.client.values.decoders import (
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.messages import MAX_STORED_BYTES, TYPES_KEY, ResultTypes, split_result
+from timeball.client.values import codecs, numpy_values
+from timeball.client.values.annotations import (
     LISTS,
     MAPPINGS,
     SETS,
-    Decoders,
-    has_other_keys,
-    needs_only_msgspec,
+    expand,
+    is_hashable,
+    members,
+    parts,
+    resolve,
 )
-from timeball.client.values.plain import Altered, apply_hints, find_hints, to_plain
+from timeball.client.values.decoders import Decoders, has_other_keys, needs_only_msgspec
+from timeball.client.values.plain import REMEDY, apply_hints, dumped, find_hints, to_plain
 from timeball.client.values.renamed_fields import FieldCheck
+from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
@@ -39,6 +43,7 @@ class ValueType:
         decode: Converts a value that has travelled. Raises ValueError, which says where it differs.
         choices: The classes that a type hint may choose from, by name.
         simple_types: The types of which every value is valid and arrives as it is, such as `int`.
+        has_dumpers: Whether Pydantic encodes a part of it, so that each value needs `adapt`.
         fields: Finds the fields that were renamed since a value was stored.
     """
 
@@ -48,7 +53,10 @@ class ValueType:
         self.kind = kind
         self.decode = decoders.build(kind)
         self.choices = decoders.choices
+        self._dumpers = decoders.dumpers
+        self.has_dumpers = bool(decoders.dumpers)
         self.fields = FieldCheck(kind)
+        codecs.note_use(parts(kind))
         self.needs_only_msgspec = needs_only_msgspec(kind)
         allowed = members(kind) if self.needs_only_msgspec else []
         self.simple_types = frozenset(t for t in _SIMPLE if t in allowed or Any in allowed)
@@ -65,6 +73,66 @@ class ValueType:
         """Whether decoding by this type never converts a value, as with `list[str]`."""
         kinds = [get_origin(kind) or kind for kind in map(expand, parts(self.kind))]
         return not has_other_keys(self.kind) and all(kind in _JSON for kind in kinds)
+
+    def encode(self, value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
+        """Return a value as it travels. Raises `Altered`, or `TooLarge` for `field`."""
+        plain, packed = to_plain(self.adapt(value) if self.has_dumpers else value)
+        if not self.has_dumpers and self.may_list_arrays and numpy_values.has_array(packed):
+            plain, packed = to_plain(self.adapt(value))
+        if len(packed) > max_bytes:
+            detail = f"{len(packed)} bytes, but a value has at most {MAX_STORED_BYTES}"
+            raise TooLarge.at(field, f"{detail}; pass a reference to the data")
+        return plain
+
+    @property
+    def may_list_arrays(self) -> bool:
+        """Whether a value may hold an array where this type has a list."""
+        return "numpy" in sys.modules and self._has_lists
+
+    @functools.cached_property
+    def _has_lists(self) -> bool:
+        return any((get_origin(part) or part) in (*LISTS, tuple) for part in parts(self.kind))
+
+    def adapt(self, value: Any, *, strict: bool = False) -> Any:
+        """Convert the parts of a value whose form depends on the annotation. Raises `Altered`.
+
+        With `strict`, a part that has a codec must be of a type that its annotation allows.
+        """
+        try:
+            return rewrite(value, functools.partial(self._adapt, strict), self.kind)
+        except RecursionError:
+            raise Altered("the value contains itself, or is nested too deep") from None
+
+    def _adapt(self, strict: bool, value: Any, kind: Any) -> Any:
+        if self._dumpers and (dump := self._dumper_of(value, kind)) is not None:
+            return dumped(dump, value)
+        if (codec := codecs.find(type(value))) is None:
+            return INSIDE
+        classes = [get_origin(each) or each for each in alternatives(kind)]
+        if any(each in (Any, object) or each in type(value).__mro__ for each in classes):
+            return value
+        if not codec.app and any(each in (*LISTS, tuple) for each in classes):
+            return value.tolist()
+        if strict:
+            wanted = " or ".join(getattr(each, "__name__", str(each)) for each in classes)
+            raise Altered(f"expected {wanted}, got {type(value).__name__}")
+        return value
+
+    def _dumper_of(self, value: Any, kind: Any) -> Callable[[Any], Any] | None:
+        """In a union with other members, Pydantic gets the values that are of none of them."""
+        found = None
+        for each in [expand(kind), *members(kind)]:
+            if get_origin(each) in (Annotated, Required, NotRequired) and each is not kind:
+                found = found or self._dumper_of(value, each)
+            if dump := next((dump for part, dump in self._dumpers if part == each), None):
+                if each == expand(kind):
+                    return dump
+                found = found or dump
+            elif (get_origin(each) or each) in type(value).__mro__:
+                return None
+        if found is None and get_origin(kind) in (Annotated, Required, NotRequired):
+            return self._dumper_of(value, get_args(kind)[0])
+        return found
 
     def decode_stored(self, plain: Any) -> Any:
         """Like `decode`, for a value that earlier code may have stored."""
@@ -90,8 +158,7 @@ class ValueType:
             ) from None
         except TypeError as error:
             raise TypeError(
-                f"{what} has a type that cannot be sent ({error}); use built-in types, "
-                "dataclasses, msgspec structs or Pydantic models"
+                f"{what} has a type that cannot be sent ({error}); {REMEDY} before the task"
             ) from None
 
 
@@ -154,7 +221,7 @@ def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
 def type_of(value: Any) -> ValueType | None:
     """Guess the annotation that a value would have, from its first items."""
     try:
-        return _value_type(_annotation_of(value))
+        return value_type(_annotation_of(value))
     except (TypeError, NameError):
         return None
 
@@ -167,7 +234,12 @@ def _annotation_of(value: Any) -> Any:
     return type(value)
 
 
-_value_type = functools.lru_cache(maxsize=256)(ValueType)
+_cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
+
+
+def value_type(annotation: Any) -> ValueType:
+    """Return the `ValueType` of an evaluated annotation. Raises TypeError or NameError."""
+    return _cached(annotation) if is_hashable(annotation) else ValueType(annotation)
 
 
 def encode_message(value: Any, annotation: Any = None) -> Any:
@@ -176,19 +248,38 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
     The rule is that of arguments, but the sender does not know the receiver's annotation. It checks
     the value against its own type instead, and sends what is needed to restore it as `ResultTypes`.
     """
-    plain = to_plain(value, "value")
-    types = compare_result(value, plain, ANY)
+    plain, types = _encoded_as(ANY, value)
+    kind = None
     if types.altered:
-        kind = type_of(value) if annotation is None else ValueType(annotation)
-        typed = types if kind is None else compare_result(value, plain, kind)
-        if kind is None or typed.altered:
-            field, _, detail = typed.altered.removeprefix("result").partition(": ")
-            remedy = "" if annotation is not None else " (`value_type` is the annotation)"
-            raise InvalidRequest.at(f"value{field}", detail + remedy)
-        types = ResultTypes(typed.hints, f"it is a {type(value).__name__}", kind.key)
+        kind = type_of(value) if annotation is None else value_type(annotation)
+    elif annotation is not None:
+        with suppress(TypeError, NameError):  # the value does not need it
+            kind = value_type(annotation)
+    if kind and (types.altered or kind.choices or kind.has_dumpers or kind.may_list_arrays):
+        typed_plain, typed = _encoded_as(kind, value)
+        if not typed.altered and (types.altered or typed_plain != plain):
+            types = ResultTypes(typed.hints, f"it is a {type(value).__name__}", kind.key)
+            return {TYPES_KEY: types, "value": typed_plain}
+        if types.altered:
+            types = typed
+        elif texts := [hint for hint in typed.hints if hint[0] == "as:str"]:
+            types = ResultTypes([*texts, *types.hints])  # another member would accept the string
+    if types.altered:
+        field, _, detail = types.altered.removeprefix("result").partition(": ")
+        asks_for_type = annotation is None and "annotat" in detail
+        remedy = " (`value_type` is the annotation)" if asks_for_type else ""
+        raise InvalidRequest.at(f"value{field}", detail + remedy)
     if types == ResultTypes() and split_result(plain)[1] is None:
         return plain
     return {TYPES_KEY: types, "value": plain}
+
+
+def _encoded_as(kind: ValueType, value: Any) -> tuple[Any, ResultTypes]:
+    try:
+        plain = kind.encode(value, "value")
+    except Altered as altered:
+        return None, ResultTypes(altered=f"{altered.within('result').field}: {altered.detail}")
+    return plain, compare_result(value, plain, kind)
 
 
 def decode_message(kind: ValueType, stored: Any) -> Any:

@@ -1,0 +1,100 @@
+"""Copies a value with some of its parts replaced, and knows the place and annotation of each."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_origin
+
+import msgspec
+
+from timeball.client.values.annotations import MAPPINGS, attributes_of, fields_of, members
+
+Place = tuple[str | int, ...]
+Replace = Callable[[Any, Any], Any]
+"""Takes a part and its annotation. Returns what replaces it, or `INSIDE` to go on to its parts."""
+
+INSIDE: Final = object()
+
+
+class Altered(ValueError):
+    """A value would not arrive as it is."""
+
+    def __init__(self, detail: str, path: Place = ()) -> None:
+        super().__init__(detail)
+        self.detail = detail
+        self.path = path
+
+    @property
+    def field(self) -> str:
+        """The part of the value, such as `order.lines[2]`."""
+        text = "".join(f"[{at}]" if isinstance(at, int) else f".{at}" for at in self.path)
+        return text.removeprefix(".").encode(errors="backslashreplace").decode()
+
+    def within(self, *steps: str | int) -> Altered:
+        """Return this error for the value that holds the faulty one."""
+        return Altered(self.detail, (*steps, *self.path))
+
+
+def rewrite(value: Any, replace: Replace, kind: Any = Any) -> Any:
+    """Return a copy to encode, in which collections are lists. `Altered` gets its place."""
+    if (replaced := replace(value, kind)) is not INSIDE:
+        return replaced
+
+    def part(step: Any, inner: Any) -> Any:
+        try:
+            return rewrite(inner, replace, Any if kind is Any else type_of_part(step))
+        except Altered as altered:
+            raise altered.within(step if type(step) is int else str(step)) from None
+
+    type_of_part = _types_of_parts(kind, value)
+    if isinstance(value, dict):
+        return {_key(key, replace): part(key, inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [part(index, inner) for index, inner in enumerate(value)]
+    if (names := attributes_of(type(value))) is None:
+        return value
+    record = copy.copy(value)
+    for name in names:
+        if hasattr(value, name):
+            set_field(record, name, part(name, getattr(value, name)))
+    return record
+
+
+def _key(key: Any, replace: Replace) -> Any:
+    replaced = replace(key, Any)
+    return replaced if isinstance(replaced, str | int) else key
+
+
+def set_field(record: Any, name: str, value: Any) -> None:
+    """Set a field of a record, even of a frozen one."""
+    if isinstance(record, msgspec.Struct):
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        object.__setattr__(record, name, value)
+
+
+def alternatives(kind: Any) -> list[Any]:
+    """Return the members of a union, or else the type, without `Annotated` and the like."""
+    found = []
+    for each in members(kind):
+        is_wrapped = get_origin(each) in (Annotated, Required, NotRequired, Final)
+        found += alternatives(get_args(each)[0]) if is_wrapped else [each]
+    return found
+
+
+def _types_of_parts(kind: Any, value: Any) -> Callable[[Any], Any]:
+    """Return a function from a key, index or field of `value` to its annotation, or to `Any`."""
+    for each in () if kind is Any else alternatives(kind):
+        cls, args = get_origin(each) or each, get_args(each)
+        if not isinstance(cls, type):
+            continue
+        if (fields := fields_of(each)) is not None:
+            if isinstance(value, dict if issubclass(cls, dict) else cls):
+                types: dict[Any, Any] = dict(enumerate(fields.values())) | fields
+                return lambda step: types.get(step, Any)
+        elif args and isinstance(value, dict) == (cls in MAPPINGS):
+            if cls is tuple and args[-1] is not ...:
+                return lambda step: dict(enumerate(args)).get(step, Any)
+            return lambda _: args[-1 if cls in MAPPINGS else 0]
+    return lambda _: Any
