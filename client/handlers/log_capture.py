@@ -24,6 +24,7 @@ from typing import Any
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
 from timeball.client.handlers.outcomes import mask_traceback
+from timeball.client.logs import STANDARD_FIELDS, as_pairs, extra_of
 from timeball.client.sensitive import Masker
 
 _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
@@ -32,7 +33,6 @@ _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.loggi
 _tracebacks = logging.Formatter()
 _stored = threading.local()
 """`text` is what has been stored of this thread's current record."""
-_STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"asctime"}
 
 
 class DefaultHandler(logging.Handler):
@@ -133,6 +133,8 @@ class _Capture:
         deciding = handlers if isinstance(self._handler, DefaultHandler) else [self._handler]
         if not all(_emits_plainly(handler, record) for handler in deciding):
             return ""
+        if not handlers:  # those of the application may mean to hide these fields
+            parts[0] += as_pairs(extra_of(record))
         at = f"{_second(int(record.created))}.{int(record.msecs):03}Z"
         return f"{at} {record.levelname} {record.name}: " + "\n".join(parts) + "\n"
 
@@ -183,7 +185,7 @@ def mask_record(masker: Masker, record: logging.LogRecord) -> None:
                 record.exc_info, record.exc_text = None, "".join(hidden).rstrip("\n")
     if record.exc_text:
         record.exc_text = masker.mask(record.exc_text, short=False)
-    for name in vars(record).keys() - _STANDARD_FIELDS:
+    for name in vars(record).keys() - STANDARD_FIELDS:
         setattr(record, name, masker.mask_data(getattr(record, name)))
 
 

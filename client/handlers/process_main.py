@@ -55,6 +55,7 @@ from timeball.client.handlers.log_capture import (
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
+from timeball.client.logs import extra_of
 from timeball.client.messages import Delivery, Suspension
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
@@ -181,7 +182,7 @@ class _Relay(DefaultHandler):
         unformatted = b""
         with contextlib.suppress(Exception):
             unformatted = pickle.dumps((record.msg, record.args))
-        sent = self._send({**plain, "msg": record.message}, unformatted)
+        sent = self._send({**plain, **extra_of(record), "msg": record.message}, unformatted)
         if not sent and (fallback := logging.lastResort) and record.levelno >= fallback.level:
             fallback.handle(record)
         return True

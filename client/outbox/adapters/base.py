@@ -26,14 +26,26 @@ class Link:
         return self._execute(sql, parameters)
 
 
+def returns_rows(sql: str) -> bool:
+    """Whether a statement of the outbox has a result. A cursor in pipeline mode cannot tell."""
+    return sql.startswith("SELECT") or " RETURNING " in sql
+
+
 def postgresql_link(
-    execute: Callable[..., list[Any]], close: Callable[[], Any], driver: Any
+    execute: Callable[..., list[Any]],
+    close: Callable[[], Any],
+    driver: Any,
+    *,
+    needs_transaction: bool = False,
 ) -> Link:
     """Take over a new connection in autocommit mode. `driver` is the DB-API connection under it.
 
     It leaves nothing in the server's session, which a pooler may pass on: no prepared statement
     and no setting. It works at read committed whatever the default is, because a serializable
     read of the pending rows would make the application's transactions fail.
+
+    `needs_transaction` is for a driver that prepares and runs a statement in two round trips.
+    Outside a transaction, a pooler may send them to different sessions.
     """
 
     def at_read_committed(sql: str, parameters: Sequence[Any]) -> list[Any]:
@@ -44,6 +56,8 @@ def postgresql_link(
         execute("COMMIT", ())
         return rows
 
+    if needs_transaction:
+        return Link("postgresql", at_read_committed, close)
     if hasattr(driver, "prepare_threshold"):
         driver.prepare_threshold = None
     try:
@@ -57,7 +71,7 @@ def postgresql_link(
 def in_transaction(driver: Any) -> bool:
     """Whether a connection of psycopg or asyncpg has a transaction. No I/O; from any thread."""
     if hasattr(driver, "is_in_transaction"):
-        return bool(driver.is_in_transaction())
+        return not driver.is_closed() and bool(driver.is_in_transaction())
     status = getattr(getattr(driver, "info", None), "transaction_status", None)
     return status in (_ACTIVE, _IN_TRANSACTION)
 

@@ -17,7 +17,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from timeball.client.api.connection import resolve
 from timeball.client.django_project import backend_options
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
+from timeball.client.outbox.adapters.base import (
+    Borrowed,
+    Database,
+    Link,
+    postgresql_link,
+    returns_rows,
+)
 from timeball.client.times import caller_level
 
 APP = "timeball.client.django.outbox"
@@ -146,7 +152,7 @@ def _connect(alias: str) -> Link:
 def _execute(connection: BaseDatabaseWrapper, sql: str, parameters: Sequence[Any]) -> list[Any]:
     with connection.cursor() as cursor:
         cursor.execute(sql.replace("?", "%s"), list(parameters))
-        return list(cursor.fetchall()) if cursor.description else []
+        return list(cursor.fetchall()) if returns_rows(sql) else []
 
 
 def _after_commit(alias: str, action: Callable[[], object]) -> None:

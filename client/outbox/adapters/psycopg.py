@@ -13,7 +13,13 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
+from timeball.client.outbox.adapters.base import (
+    Borrowed,
+    Database,
+    Link,
+    postgresql_link,
+    returns_rows,
+)
 
 _DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 10, "tcp_user_timeout": 30_000}
 """A relay must notice a server that has vanished without closing the connection."""
@@ -35,8 +41,8 @@ class _Connection(Borrowed):
         if isinstance(self._connection, psycopg.Connection):
             return _execute(self._connection, sql, parameters)
         async with psycopg.AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
-            await cursor.execute(sql.replace("?", "%s"), parameters)
-            return [] if cursor.rownumber is None else await cursor.fetchall()
+            await cursor.execute(sql.replace("?", "%s"), parameters, prepare=False)
+            return await cursor.fetchall() if returns_rows(sql) else []
 
     async def driver(self) -> Any:
         return self._connection
@@ -80,5 +86,5 @@ def adopt(connection: psycopg.Connection[Any]) -> Link:
 def _execute(connection: psycopg.Connection[Any], sql: str, parameters: Sequence[Any]) -> list[Any]:
     # Not `connection.cursor()`, whose class may expect other placeholders.
     with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
-        cursor.execute(sql.replace("?", "%s"), parameters)
-        return [] if cursor.rownumber is None else cursor.fetchall()
+        cursor.execute(sql.replace("?", "%s"), parameters, prepare=False)
+        return cursor.fetchall() if returns_rows(sql) else []

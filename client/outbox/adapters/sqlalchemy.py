@@ -15,9 +15,17 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import URL, Connection, Engine, TextClause, text
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
+from timeball.client.api.sync_client import run_sync
+from timeball.client.outbox import adapters
+from timeball.client.outbox.adapters.base import (
+    Borrowed,
+    Database,
+    Link,
+    postgresql_link,
+    returns_rows,
+)
 from timeball.client.outbox.table import require_dialect
 from timeball.client.transport.scopes import current_loop
 
@@ -37,7 +45,7 @@ class _Connection(Borrowed):
         return engine.dialect.name, database(engine)
 
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
-        rows: list[Any] = await self._run(partial(_execute, sql=sql, parameters=parameters))
+        rows: list[Any] = await self._run(partial(_execute_borrowed, sql, parameters))
         return rows
 
     async def driver(self) -> Any:
@@ -102,15 +110,45 @@ def _connect(engine: Engine) -> Link:
             return Link("sqlite", partial(run, execute_and_commit), stack.pop_all().close)
         run(partial(connection.execution_options, isolation_level="AUTOCOMMIT"))
         driver = connection.connection.driver_connection
+        if engine.dialect.driver == "asyncpg":
+            execute = partial(run, _execute_asyncpg, driver)
+            return postgresql_link(execute, stack.pop_all().close, driver, needs_transaction=True)
         return postgresql_link(partial(run, _execute, connection), stack.pop_all().close, driver)
 
 
 def _execute(connection: Connection, sql: str, parameters: Sequence[Any]) -> list[Any]:
-    result = connection.execute(_text(sql), {f"p{n}": value for n, value in enumerate(parameters)})
+    result = connection.execute(
+        _text(sql), {f"p{n}": value for n, value in enumerate(parameters, 1)}
+    )
     return list(result) if result.returns_rows else []
+
+
+def _execute_borrowed(sql: str, parameters: Sequence[Any], connection: Connection) -> list[Any]:
+    """SQLAlchemy reads no result in psycopg's pipeline mode, so the driver does that itself."""
+    driver = connection.connection.driver_connection
+    if not getattr(getattr(driver, "pgconn", None), "pipeline_status", 0):
+        return _execute(connection, sql, parameters)
+    if not connection.in_transaction():
+        connection.begin()  # as any statement would, or `commit` does nothing
+    borrowed = adapters.borrow(driver)
+    running = borrowed.execute(sql, parameters)
+    return await_only(running) if borrowed.is_async else run_sync(running)
+
+
+def _execute_asyncpg(driver: Any, sql: str, parameters: Sequence[Any]) -> list[Any]:
+    """Use an unnamed statement. SQLAlchemy would name it, and expect it to exist the next time."""
+    if not (parameters or returns_rows(sql)):
+        await_only(driver.execute(sql))
+        return []
+    statement = await_only(driver.prepare(_numbered(sql, "$"), name=""))
+    return list(map(tuple, await_only(statement.fetch(*parameters))))
 
 
 @lru_cache(maxsize=8)
 def _text(sql: str) -> TextClause:
-    numbers = itertools.count()
-    return text(re.sub(r"\?", lambda _: f":p{next(numbers)}", sql))
+    return text(_numbered(sql, ":p"))
+
+
+def _numbered(sql: str, prefix: str) -> str:
+    numbers = itertools.count(1)
+    return re.sub(r"\?", lambda _: f"{prefix}{next(numbers)}", sql)

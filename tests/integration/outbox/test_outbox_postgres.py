@@ -7,7 +7,7 @@ import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from pathlib import Path
 
 import psycopg
@@ -27,9 +27,10 @@ from timeball.client import (
     current_sync_client,
     use_client,
 )
+from timeball.client.messages import RowResult
 from timeball.client.outbox import own_rows, relay
 from timeball.client.outbox.sender import Sender
-from timeball.client.outbox.table import OutboxTable, now_ms
+from timeball.client.outbox.table import NewRow, OutboxTable, inserts, now_ms
 from timeball.client.transport.scopes import PerProcess
 
 PROJECT = Path(__file__).with_name("project")
@@ -268,3 +269,110 @@ def test_tenants_share_an_outbox_and_one_whose_own_has_no_relay_is_reported(
     [warning] = caplog.messages
     assert "(search_path: bob, public)" in warning
     assert "search_path" in missing.value.__notes__[0]
+
+
+def asyncpg_engine(address):
+    """Configured for PgBouncer as SQLAlchemy documents."""
+    given = conninfo_to_dict(address)
+    options = {"host": given["host"], "port": int(given["port"]), "user": given["user"]}
+    options["prepared_statement_name_func"] = lambda: f"__asyncpg_{uuid.uuid4()}__"
+    url = f"postgresql+asyncpg:///{given['dbname']}"
+    return create_async_engine(url, poolclass=sqlalchemy.NullPool, connect_args=options)
+
+
+@contextmanager
+def other_traffic(address):
+    """Keep taking the server's connections, so that no client gets the same one twice."""
+    stopped = threading.Event()
+
+    def query():
+        with psycopg.connect(address, autocommit=True, prepare_threshold=None) as connection:
+            while not stopped.is_set():
+                connection.execute("SELECT pg_sleep(0.002)")
+
+    with ThreadPoolExecutor(4) as threads:
+        running = [threads.submit(query) for _ in range(4)]
+        try:
+            yield
+        finally:
+            stopped.set()
+    for each in running:
+        each.result()
+
+
+@in_session_loop
+async def test_asyncpg_works_through_pgbouncer_beside_other_traffic(
+    pgbouncer, shared_cluster, caplog
+):
+    engine = asyncpg_engine(pgbouncer)
+    caplog.set_level("INFO", "timeball.outbox")
+    with other_traffic(pgbouncer):
+        echo, outbox = echo_task(engine)
+        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[echo]):
+            for text in "abcdefghij":
+                async with AsyncSession(engine) as session, session.begin():
+                    job = await echo.using(session).aenqueue(text)
+                assert await job.result(wait_ms=30_000) == text
+        assert outbox.status().pending == 0
+    assert "Error" not in caplog.text
+    left = await asyncio.to_thread(left_on_pool, pgbouncer)
+    assert not [sql for (sql,) in left if "row_key" in sql and not sql.startswith("INSERT")]
+
+
+def test_every_statement_on_the_table_works_with_asyncpg(pgbouncer):
+    (outbox := Outbox(asyncpg_engine(pgbouncer))).create_tables()
+    result = RowResult("refused", problem=NotFound("gone").problem())
+    with closing(outbox.database.connect()) as link:
+        rows, new = OutboxTable(link), [NewRow(key, "job", "q", "n", b"x") for key in "abc"]
+        link.execute(*next(inserts("postgresql", new)))
+        assert rows.pending(["other"], 100) == new
+        assert (rows.pending_changes("n"), rows.body("a")) == ([], b"x")
+        rows.mark_refused(dict.fromkeys("ab", result))
+        rows.retry("a")
+        rows.discard({"b": result})
+        rows.mark_sent({"a": result})
+        rows.drop_pending({"c": result})
+        rows.move(rows.keys("sent"), "sent", "done")
+        rows.requeue(["a", "b"], "ended")
+        rows.prune(now_ms())
+        assert (rows.count("ended"), rows.find("c").state) == (0, "done")
+
+
+@pytest.mark.parametrize("library", ["psycopg", "psycopg-async", "sqlalchemy", "sqlalchemy-async"])
+@in_session_loop
+async def test_enqueue_in_pipeline_mode_follows_the_transaction(library, database, client):
+    echo, outbox = echo_task(database)
+    is_async = library.endswith("async")
+
+    async def done(value):
+        return await value if is_async else value
+
+    async with AsyncExitStack() as stack:
+
+        async def enter(manager):
+            return await done(
+                (stack.enter_async_context if is_async else stack.enter_context)(manager)
+            )
+
+        if library.startswith("psycopg"):
+            kind = psycopg.AsyncConnection if is_async else psycopg.Connection
+            connection = driver = await enter(await done(kind.connect(database)))
+        else:
+            make = create_async_engine if is_async else sqlalchemy.create_engine
+            options = {"connect_args": conninfo_to_dict(database), "poolclass": sqlalchemy.NullPool}
+            connection = await enter(make("postgresql+psycopg://", **options).connect())
+            raw = await connection.get_raw_connection() if is_async else connection.connection
+            driver = raw.driver_connection
+        await enter(driver.pipeline())
+        for text, end in (("lost", connection.rollback), ("kept", connection.commit)):
+            await echo.using(connection).aenqueue(text)
+            await done(end())
+    assert outbox.status().pending == 1
+
+
+def test_enqueues_prepare_no_statement_on_the_connection_of_the_application(database, client):
+    echo, _ = echo_task(database)
+    with psycopg.connect(database) as connection:
+        for text in "abcdefg":
+            echo.using(connection).enqueue(text)
+        assert connection.execute("SELECT statement FROM pg_prepared_statements").fetchall() == []

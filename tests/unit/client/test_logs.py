@@ -64,3 +64,12 @@ def test_quoted_text_cannot_forge_a_json_log_record(separator):
     assert fields["message"] == f"got {separator}{FORGED}"
     assert fields["exception"].startswith("ValueError")
     assert datetime.fromisoformat(fields["time"]).timestamp() == 1_767_225_600.25
+
+
+def test_extra_that_json_cannot_hold_is_logged_as_text_and_replaces_no_field():
+    made = record("it")
+    vars(made).update(ratio=float("nan"), keys={(1, 2): 3}, level="forged", note=f"\n{FORGED}")
+    fields = json.loads(JsonFormatter(None).format(made))
+    assert (fields["ratio"], fields["keys"]) == ("nan", "{(1, 2): 3}")
+    assert (fields["level"], fields["extra.level"]) == ("warning", "forged")
+    assert len(TextFormatter(None).format(made).splitlines()) == 1
