@@ -1,4 +1,4 @@
-"""The four kinds of durable call: what each writes, and what it makes of the stored checkpoint.
+"""The kinds of durable call: what each writes, and what it makes of the stored checkpoint.
 
 With `blocking`, the coroutines here never suspend, as in `SyncClient`.
 """
@@ -189,15 +189,23 @@ class SleepCall(DurableCall):
 
     def __init__(self, name: str, duration: Duration | datetime) -> None:
         super().__init__(name)
-        if isinstance(duration, datetime):
-            instant(duration, f"sleep {name!r}")  # refuses a naive one
-            self._fields = {"until_ms": max(duration_ms(duration - _EPOCH, name), 0)}
-        else:
-            self._fields = {"delay_ms": _delay_ms(duration, f"sleep {name!r}")}
-            warn_if_meant_as_seconds(duration, f"sleep {name!r}")
+        self._fields = _end_of(duration, "delay_ms", f"sleep {name!r}")
 
     def poll(self) -> Fields:
         return self._fields
+
+
+class DeadlineCall(DurableCall):
+    """The end of a `timeout`. As a receive that times out, it begins again in a dead letter."""
+
+    kind = "receive"
+
+    def __init__(self, name: str, duration: Duration | datetime) -> None:
+        super().__init__(name)
+        self._fields = _end_of(duration, "timeout_ms", f"timeout {name!r}")
+
+    def poll(self) -> Fields:
+        return {"message": "$deadline", **self._fields}
 
 
 class ReceiveCall(DurableCall):
@@ -316,6 +324,15 @@ def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> Value
             f"{what} has a type that cannot be stored ({error}); use built-in types, "
             "dataclasses, msgspec structs or Pydantic models"
         ) from None
+
+
+def _end_of(duration: Duration | datetime, field: str, what: str) -> Fields:
+    if isinstance(duration, datetime):
+        instant(duration, what)  # refuses a naive one
+        return {"until_ms": max(duration_ms(duration - _EPOCH, what), 0)}
+    delay_ms = _delay_ms(duration, what)
+    warn_if_meant_as_seconds(duration, what)
+    return {field: delay_ms}
 
 
 def _delay_ms(duration: Duration, field: str) -> int:

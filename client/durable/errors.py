@@ -5,6 +5,7 @@ NonRetryable
 ├── CheckpointError      a durable call is misused, or the cluster has refused it
 └── StoredFailure        every replay raises it again
     ├── ChildFailed
+    ├── BlockTimeout     also a TimeoutError
     └── ReceiveTimeout   also a TimeoutError
 """
 
@@ -66,6 +67,21 @@ class ChildFailed(StoredFailure):
         if self._reason:
             text += f" ({self._reason})"
         return f"{text}: {self.error_type}: {self.message}" if self.error_type else text
+
+
+class BlockTimeout(StoredFailure, TimeoutError):
+    """The block of a `run.timeout` has not finished in time. Uncaught, it is not retried.
+
+    Attributes:
+        name: The name of the limit.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.name = name
+
+    def __str__(self) -> str:
+        return f"the time limit {self.name!r} has expired"
 
 
 class ReceiveTimeout(StoredFailure, TimeoutError):
