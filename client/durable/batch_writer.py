@@ -58,6 +58,7 @@ class CheckpointWriter:
         self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
         self._hashes = NewerField("call_hash", 10_000)
         self._closed = False
+        self._repeated: set[asyncio.Future[CheckpointResult]] = set()
 
     async def write(self, item: CheckpointWrite) -> CheckpointResult:
         """Write a checkpoint. A result that says that the lease is lost interrupts its handler.
@@ -73,6 +74,11 @@ class CheckpointWriter:
             return await result
         finally:
             self._unsettled.discard(result)
+            self._repeated.discard(result)
+
+    def is_in_order(self) -> bool:
+        """Whether no write is being repeated. Its first try may be stored before later writes."""
+        return not self._repeated and asyncio.get_running_loop() is self._loop
 
     async def run(self) -> None:
         """Send writes until cancelled."""
@@ -134,6 +140,7 @@ class CheckpointWriter:
 
     def _retry(self, writes: Sequence[_Write], why: str) -> None:
         log.warning("%d checkpoints are not stored yet: %s", len(writes), why)
+        self._repeated.update(write.result for write in writes if not write.result.done())
         pause_ms = Backoff().draw_ms(min(write.failures for write in writes), self._client.rng)
         self._loop.call_later(pause_ms / 1_000, self._requeue, writes)
 

@@ -1,11 +1,8 @@
 """Relates the asyncio tasks of a handler: their order, their timers, and what they wait for.
 
-The worker records which task has started which (`handlers.exits`), and here their timers.
-A run may suspend only when none of its branches can make progress, and asyncio
-has no interface for that question before Python 3.14. So this module reads the future that a task
-awaits, and the done callbacks of the others: a future that such a callback holds is a join, as in
-`gather`, `shield` and any library's task group. A wait that is not recognised counts as work, which
-keeps the run in its worker.
+The worker records which task has started which (`handlers.exits`), and here their timers. A plain
+handler may run a loop of its own, which the worker does not observe. All tasks of such a loop count
+as the handler's.
 
 Timers are recorded so that a task's deadlines survive a suspension; see `interruptions`. Every
 library ends a time limit from `loop.call_at` or `loop.call_later`, so those two are wrapped. A
@@ -15,20 +12,16 @@ timer is recorded before its task makes a durable call, because the limit begins
 from __future__ import annotations
 
 import asyncio
-import functools
-import gc
 import math
 import sys
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from types import CoroutineType, MethodType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from timeball.client.durable import introspection
 from timeball.client.handlers.context import CURRENT
 from timeball.client.handlers.durable_methods import INSIDE
 from timeball.client.handlers.exits import FAMILIES, ORIGINS, TICKS, contain_exits, is_observed
@@ -37,8 +30,6 @@ _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 """The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
-
-_ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
 
 
 class Timer:
@@ -150,12 +141,20 @@ def is_alone(branch: object) -> bool:
     """Whether this is a handler's own task, and all tasks that it has started have ended."""
     if not isinstance(branch, asyncio.Task) or root_of(branch) is not branch:
         return False
+    if not is_observed(loop := branch.get_loop()):
+        return len(asyncio.all_tasks(loop)) <= 1
     return all(each.done() for each in FAMILIES.get(branch, ()))
 
 
-def family_of(roots: Collection[Task]) -> Iterator[Task]:
-    """Yield these handlers' own tasks, and all that they have started."""
-    for root in roots:
+def roots_of(tasks: Collection[Task]) -> set[Task]:
+    """Return the tasks that must rest before these can suspend, and that are then cancelled."""
+    loops = {loop for task in tasks if not is_observed(loop := task.get_loop())}
+    return set(map(root_of, tasks)).union(*map(asyncio.all_tasks, loops))
+
+
+def family_of(tasks: Collection[Task]) -> Iterator[Task]:
+    """Yield all tasks of the handlers of these tasks."""
+    for root in roots_of(tasks):
         yield root
         yield from list(FAMILIES.get(root, ()))
 
@@ -204,132 +203,27 @@ def encloses(timer: Timer, task: Task) -> bool:
     ticks = TIMERS.get(timer.task)
     if ticks is not None and ticks.get(timer, math.inf) < ORIGINS[child].tick:
         return True
-    return _waiter_of(timer.task) in _dependents(child)
+    return introspection.is_waiting_for(timer.task, child)
 
 
-# --- joins -----------------------------------------------------------------------------------
+# --- progress --------------------------------------------------------------------------------
 
 
 def is_working(
     tasks: Collection[Task], parked: Collection[Future], passive: Collection[Task] = ()
 ) -> bool:
-    """Whether any of these tasks, or a task that they wait for, needs more than `parked`.
+    """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
 
-    A task in `passive` rests whatever it waits for.
-    """
-    joined = functools.cache(lambda: _joins(tasks))
-    pending: list[Future] = list(tasks)
-    seen: set[Future] = set()
-    resting: list[Task] = []
-    wanted: set[int] = set()
-    while pending:
-        future = pending.pop()
-        if future in seen or future.done() or future in parked:
-            continue
-        seen.add(future)
-        if not isinstance(future, asyncio.Task):
-            members = getattr(future, "_children", None) or joined().get(future)
-            if not members or all(each.done() for each in members) or _has_others(members, future):
-                return True
-            pending += members
-        elif (waiter := _waiter_of(future)) is None or waiter.done():
-            return True
-        elif future in passive:
-            resting.append(future)
-        elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
-            wanted.add(id(lock))
-            if any(timer.is_live for timer in TIMERS.get(future, ())):
-                return True
-        else:
-            resting.append(future)
-            pending.append(waiter)
-    # A lock that no waiting branch holds belongs to another execution, which will release it.
-    return bool(wanted) and not wanted <= {id(x) for task in resting for x in _entered_by(task)}
+    def has_timer(task: Task) -> bool:
+        return any(timer.is_live for timer in TIMERS.get(task, ()))
+
+    return introspection.is_working(tasks, parked, passive, family_of(tasks), has_timer)
 
 
-def _joins(tasks: Collection[Task]) -> dict[Future, list[Future]]:
-    """Map each join among the tasks of these handlers to the futures that it waits for."""
-    loop = next(iter(tasks)).get_loop()
-    family = {each for root in set(map(root_of, tasks)) for each in FAMILIES.get(root, ())}
-    pending: list[Future] = list(family if is_observed(loop) else asyncio.all_tasks(loop))
-    joined: defaultdict[Future, list[Future]] = defaultdict(list)
-    for future in pending:
-        for join in _joins_of(future):
-            if join not in joined:
-                pending.append(join)
-            joined[join].append(future)
-    return joined
-
-
-def _dependents(task: Task) -> list[Future]:
-    """Return a task and the joins that wait for it, directly or through other joins."""
-    found: list[Future] = [task]
-    for future in found:
-        found += [join for join in _joins_of(future) if join not in found]
-    return found
-
-
-def _joins_of(future: Future) -> set[Future]:
-    held = (each for callback in _callbacks(future) for each in _held_by(callback))
-    return {x for x in held if isinstance(x, asyncio.Future) and not isinstance(x, asyncio.Task)}
-
-
-def _has_others(members: Collection[Future], join: Future) -> bool:
-    """`asyncio.wait` may also wait for futures that are not tasks, and only counts them."""
-    for callback in _callbacks(next(iter(members))):
-        variables = _closure_of(callback)
-        if variables.get("waiter") is join and isinstance(count := variables.get("counter"), int):
-            return count > len(members)
-    return False
-
-
-def _held_by(callback: Any) -> Iterator[object]:
-    """Yield what a callback is bound to, and the attributes of that."""
-    bound = [getattr(callback, "__self__", None), *_closure_of(callback).values()]
-    for each in bound + list(callback.args if isinstance(callback, functools.partial) else ()):
-        yield each
-        if not isinstance(each, asyncio.Future | asyncio.AbstractEventLoop):
-            yield from list(getattr(each, "__dict__", {}).values())
-
-
-def _closure_of(callback: Any) -> dict[str, object]:
-    variables = {}
-    if cells := getattr(callback, "__closure__", None):
-        for name, cell in zip(callback.__code__.co_freevars, cells, strict=True):
-            with suppress(ValueError):  # it is not assigned yet
-                variables[name] = cell.cell_contents
-    return variables
-
-
-def _callbacks(future: Future) -> list[object]:
-    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
-
-
-def _waiter_of(task: Task) -> Future | None:
-    waiter: Future | None = getattr(task, "_fut_waiter", None)
-    return waiter
-
-
-# --- locks -----------------------------------------------------------------------------------
-# A lock does not record its holder, so only the coroutines tell whether a parked branch has it.
-
-
-def _coroutines(task: Task) -> Iterator[CoroutineType[Any, Any, Any]]:
-    awaited: Any = task.get_coro()
-    while type(awaited := getattr(awaited, "_coroutine", awaited)) is CoroutineType:
-        yield awaited
-        awaited = awaited.cr_await
-
-
-def _awaited_lock(task: Task) -> object | None:
-    for each in _coroutines(task):
-        if each.cr_code in _ACQUIRES and each.cr_frame is not None:
-            lock: object = each.cr_frame.f_locals["self"]
-            return lock
-    return None
-
-
-def _entered_by(task: Task) -> Iterator[object]:
-    """Yield a task's variables, and the managers of its open `with` blocks."""
-    for each in gc.get_referents(*_coroutines(task)):
-        yield each.__self__ if type(each) is MethodType else each
+def activity(task: Task) -> object:
+    """Return a value that stays equal while no task of this task's handler runs or can run."""
+    if not is_observed(loop := task.get_loop()):
+        return object() if introspection.has_ready_callbacks(loop) else None
+    root = root_of(task)
+    family = FAMILIES.get(root)
+    return family and family.steps, root.done() or introspection.awaited_by(root) or object()

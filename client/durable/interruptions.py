@@ -11,23 +11,18 @@ library that set it then cancels the call as it did the first time; nothing here
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import functools
-import linecache
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import dropwhile, takewhile
-from traceback import walk_stack
-from types import FrameType
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple, NoReturn
 
 from timeball.client.durable import branches
 from timeball.client.durable.branches import Task, Timer
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.introspection import is_in_finally
 from timeball.client.durable.raised import how_to_run_again
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
@@ -53,6 +48,8 @@ class Interruptions:
         self._table = table
         self.unfinished: dict[str, Task] = {}
         """The async calls that have no outcome yet, by name."""
+        self.on_expiry: Callable[[str, bool], None] = lambda *_: None
+        """Gets the name of the fact that a timer has fired, and whether that is new."""
         self._alarms: list[asyncio.TimerHandle] = []
         self.rewind()
 
@@ -99,8 +96,10 @@ class Interruptions:
         if timer.name in self._expired:
             self._overtaken.subtract(self._expired.pop(timer.name))
             self._to_fire.pop(timer, None)
+            self.on_expiry(expiry_of(timer), False)
         elif timer.name and (enclosed or timer.task.cancelling() > cancellations):
             self._new_expiries[timer.name] = enclosed
+            self.on_expiry(expiry_of(timer), True)
 
     def queue_facts(self, branch: object, has_open_errors: bool) -> None:
         """Queue what `branch` goes on from; None stands for a suspension.
@@ -195,6 +194,12 @@ class Interruptions:
         end_ms = min(fact.end_ms for fact in facts if fact is not None)
         return end_ms, [*self._expired, timer.name].index(timer.name)
 
+    def time_left_s(self, timer: Timer) -> float:
+        """Return an upper limit of the time until a timer fires by itself or by its alarm."""
+        left_s = timer.when - timer.task.get_loop().time()
+        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        return min(left_s, ((deadline and deadline.remaining_ms) or math.inf) / 1_000)
+
     def give_up(self, held: Sequence[str]) -> CheckpointError | None:
         """Nothing is going to interrupt these calls. Return the error, if they cannot go on."""
         for name in held:
@@ -252,18 +257,12 @@ class Cleanup:
             self._allowed.add(call.name)
 
     def _is_in_finally(self) -> bool:
-        for frame in _frames_of_handler():
-            code = frame.f_code
-            if code.co_name in ("__exit__", "__aexit__"):
-                return True
-            if (blocks := _finally_blocks(code.co_filename)) is None:
-                self._context.warn(
-                    f"the source of {code.co_name!r} cannot be read, so a `finally` block that it "
-                    "was in when it was cancelled does not finish; clean up in a context manager"
-                )
-            elif any(frame.f_lineno in lines for lines in blocks):
-                return True
-        return False
+        return is_in_finally(
+            lambda function: self._context.warn(
+                f"the source of {function!r} cannot be read, so a `finally` block that it "
+                "was in when it was cancelled does not finish; clean up in a context manager"
+            )
+        )
 
     def stops(self, calls: Sequence[DurableCall]) -> bool:
         """Whether a call, or the calls of one `first`, must end with the cancellation."""
@@ -279,27 +278,11 @@ class Cleanup:
         raise ExecutionCancelled(WHY) if blocking else asyncio.CancelledError(WHY)
 
 
+def expiry_of(timer: Timer) -> str:
+    """Return the name of the fact that a timer has fired."""
+    return _EXPIRED + timer.name
+
+
 def is_interrupted(stored: Checkpoint) -> bool:
     """Whether a wait was pending when its execution was cancelled."""
     return stored.error is not None and stored.error.error_type == INTERRUPTED
-
-
-def _frames_of_handler() -> Iterator[FrameType]:
-    def is_ours(frame: FrameType) -> bool:
-        return str(frame.f_globals.get("__name__")).startswith(("timeball.client.", "asyncio."))
-
-    frames = (frame for frame, _ in walk_stack(sys._getframe()))
-    return takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
-
-
-@functools.cache
-def _finally_blocks(filename: str) -> list[range] | None:
-    """A frame does not show that it is in such a block, unless an exception has led there."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):
-        return None
-    if not tree.body:
-        return None
-    blocks = (x.finalbody for x in ast.walk(tree) if isinstance(x, ast.Try | ast.TryStar))
-    return [range(body[0].lineno, (body[-1].end_lineno or 0) + 1) for body in blocks if body]

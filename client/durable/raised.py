@@ -40,6 +40,7 @@ from timeball.client.durable.checkpoint_values import (
     value_type,
 )
 from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.introspection import has_failed
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
@@ -90,7 +91,7 @@ class Raised:
     def caught(self) -> dict[str, Exception]:
         """Return the errors that are due, and the open ones that have not ended their branches."""
         failures = list(self._open.items())
-        caught = {name: each.error for name, each in failures if not _has_failed(each.branch)}
+        caught = {name: each.error for name, each in failures if not has_failed(each.branch)}
         return self._due | caught
 
     def note_effect(self) -> None:
@@ -138,15 +139,10 @@ def _may_know(branch: object, failure: _Failure) -> bool:
     failed = failure.branch
     if not (isinstance(failed, asyncio.Task) and isinstance(branch, asyncio.Task)):
         return True
-    if not _has_failed(failed):
+    if not has_failed(failed):
         return True
     is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
     return is_unwinding or is_ordered(failed, failure.tick, branch)
-
-
-def _has_failed(branch: object) -> bool:
-    # `exception()` would silence asyncio's report of an error that nobody retrieves.
-    return getattr(branch, "_exception", None) is not None
 
 
 def _members(error: BaseException) -> Iterator[BaseException]:
@@ -176,7 +172,8 @@ class Reactions:
                     failing[each.value] = None
             elif failing:
                 failing.pop(name, None)
-                if failing and each.kind in KINDS_WITH_EFFECTS:
+                is_fact = each.kind == "value" and name[0] == "$"
+                if failing and each.kind in KINDS_WITH_EFFECTS and not is_fact:
                     self._missing[name] = next(iter(failing))
 
     def note_call(self, name: str) -> None:

@@ -83,6 +83,7 @@ class DurableRun:
         self._interruptions = Interruptions(context, self._table)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)
         self.scopes = self._waits.scopes
+        self._interruptions.on_expiry = self._waits.turns.note_expiry
         self._waits.before_suspending = self._queue_last_facts
         self._waits.on_suspending = self._warn_of_unreached
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
@@ -290,7 +291,7 @@ class DurableRun:
         self._begin()
         self._interruptions.rewind()
         self._table.streams.rewind()
-        self._waits.replayed_ms = 0
+        self._waits.turns.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
     # --- one call ----------------------------------------------------------------------------
@@ -354,6 +355,8 @@ class DurableRun:
             if task is not None:
                 interruptions.unfinished[call.name] = task
                 interruptions.unreached.discard(call.name)
+        if task is not None and len(interruptions.unfinished) > len(calls):
+            self._waits.turns.note_overlap(task)
         is_cancelled = False
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
@@ -363,20 +366,19 @@ class DurableRun:
                 if task is None:
                     self._cleanup.raise_now(True)
                 await self._waits.until_cancelled(calls, task, self._cleanup)
-            if not any(table.is_settled(call.name) for call in calls):
-                await self._settle(calls, task, may_stay=then is None)
+            if is_new := not any(table.is_settled(call.name) for call in calls):
+                await self._settle_or_raise(calls, task, may_stay=then is None)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)
-            elif task is not None:
-                await self._waits.take_turn(calls, task)
-            if then is not None:
-                await then(calls, blocking)
+            if then is None:
+                await self._waits.take_turn(calls[0].name, task, is_new)
+            else:
+                with self._waits.turns.paused():
+                    await then(calls, blocking)
         except BaseException as error:
             if not (self._decision.is_made or is_cancelled):
                 for call in calls:
                     self._note_unfinished(call, error, task)
-                if isinstance(error, Exception):
-                    await self._mark_tried(calls[0], blocking)
                 if not self._context.is_interrupted:
                     table.streams.note_failure(calls)
             raise
@@ -498,6 +500,18 @@ class DurableRun:
         if (error := self._interruptions.missed_deadline()) is not None:
             self._decision.record(error)
         self._interruptions.queue_facts(branch, self._raised.has_open)
+
+    async def _settle_or_raise(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
+    ) -> None:
+        """The error of a function is an outcome too, so it waits for its turn."""
+        try:
+            await self._settle(calls, task, may_stay)
+        except Exception:
+            if not (self._decision.is_made or self._context.is_interrupted):
+                await self._mark_tried(calls[0], task is None)
+                await self._waits.take_turn(calls[0].name, task, is_new=True)
+            raise
 
     async def _settle(
         self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool

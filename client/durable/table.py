@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import nullcontext
 from itertools import count
 
 import msgspec
@@ -37,6 +35,8 @@ from timeball.client.messages import MAX_LOADED_BYTES, Checkpoint, CheckpointKin
 
 log = logging.getLogger("timeball.worker")
 
+ORDER = "$order"
+"""Starts the names of the facts of `order`."""
 _MAX_UNSTORED = 256
 _ENQUEUES_PER_VALUE = 200
 
@@ -52,6 +52,8 @@ class CheckpointTable:
         """Whether the cluster has asked the run to suspend before it computes a further value."""
         self.is_refused = False
         """Whether the cluster has had no room for a write."""
+        self.unordered: set[str] = set()
+        """The values that may precede, in the cluster's table, others that have returned first."""
         self.streams = StreamWriter(writer, context, decision)
         self._writer = writer
         self._context = context
@@ -59,7 +61,8 @@ class CheckpointTable:
         self._due: dict[str, tuple[DurableCall, Fields]] = {}
         """The facts that are not stored yet."""
         self._numbers = count(1)
-        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._storing: dict[object, asyncio.Event] = {}
+        """By event loop, the end of the call that is writing the facts."""
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -104,7 +107,7 @@ class CheckpointTable:
             context.lose(error)
             raise
         except (InvalidRequest, Conflict) as error:
-            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {error}")
+            return await self._refused(call, fields, blocking, error)
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)
@@ -113,6 +116,8 @@ class CheckpointTable:
             for name in item.drop or ():
                 self.stored.pop(name, None)
             self.stored[call.name] = stored
+            if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
+                self.unordered.add(call.name)
             if result.verdict == "accepted":
                 self.streams.keep()
             self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
@@ -123,11 +128,19 @@ class CheckpointTable:
             raise context.error
         refusal = from_problem(result.problem)
         if not isinstance(refusal, Overloaded | QueueDraining):
-            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {refusal}")
+            return await self._refused(call, fields, blocking, refusal)
         what = "create its child" if call.kind == "call" else f"store checkpoint {call.name!r}"
         log.warning("execution %s waits to %s: %s", context.execution_id, what, refusal)
         self.is_refused = True
         return None
+
+    async def _refused(
+        self, call: DurableCall, fields: Fields, blocking: bool, why: Exception
+    ) -> Checkpoint | None:
+        """A cluster below feature level 10 cannot drop, which a fact of the order does without."""
+        if not (call.name.startswith(ORDER) and fields.get("drop")):
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {why}")
+        return await self.write(call, {**fields, "drop": None}, blocking)
 
     async def write_value(
         self, name: str, value: object, blocking: bool, call_hash: int = 0
@@ -171,11 +184,22 @@ class CheckpointTable:
 
     async def store_facts(self, blocking: bool) -> bool:
         """Write all that is queued, in order. Return False if the cluster has no room."""
-        async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
+        names, loop = list(self._due), None if blocking else asyncio.get_running_loop()
+        # Not a lock: those that wait go on together, so that their writes share a batch.
+        while (is_due := any(name in self._due for name in names)) and loop in self._storing:
+            await self._storing[loop].wait()
+        if not is_due:
+            return True
+        if loop is not None:
+            self._storing[loop] = asyncio.Event()
+        try:
             for name, (fact, fields) in list(self._due.items()):
                 if await self.write(fact, fields, blocking) is None:
                     return False
                 self._due.pop(name, None)
+        finally:
+            if (stored := self._storing.pop(loop, None)) is not None:
+                stored.set()
         return True
 
 

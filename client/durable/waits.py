@@ -4,8 +4,7 @@ A blocking call that must wait suspends at once. An async one parks, and the run
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
 A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
 interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
-In concurrent branches a stored outcome also waits for its *turn*, because it may cancel the others,
-which must first get as far as they had.
+An outcome also parks until it has its turn; see `turns`.
 
 In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
 starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
@@ -24,13 +23,14 @@ from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
-from timeball.client.durable import branches
+from timeball.client.durable import branches, introspection
 from timeball.client.durable.branches import Timer
 from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.decision import Decision
-from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions
+from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions, expiry_of
 from timeball.client.durable.scopes import Scopes
 from timeball.client.durable.table import CheckpointTable
+from timeball.client.durable.turns import Turns
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Scope, Suspended
@@ -48,10 +48,6 @@ _PROMPT_CHECKS = 8
 """Loop iterations in which branches may come to rest before they are checked by a timer."""
 _QUIET_CHECKS = 3
 """Loop iterations for which several branches must rest: done callbacks may still be queued."""
-_TURN_CHECKS = 32
-"""Loop iterations after which a stored outcome no longer waits for branches that are working."""
-_SAME_TIME_MS = 250
-"""Stored outcomes that are this close take their turn together."""
 _MAX_CHECK_S = 0.25
 _WARN_S = 60.0
 
@@ -61,8 +57,6 @@ class _Parked(NamedTuple):
     task: asyncio.Task[Any]
     scope: Scope | None
     is_held: bool = False
-    turn_ms: int = 0
-    """When the stored outcome that waits for its turn has ended."""
 
 
 class Waits:
@@ -81,6 +75,7 @@ class Waits:
         self.on_suspending: Callable[[], None] = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
         self.scopes = Scopes()
+        self.turns = Turns(context, table, interruptions, self._is_timer_due, self._watch_soon)
         self._interruptions = interruptions
         self._writer = writer
         self._context = context
@@ -91,8 +86,6 @@ class Waits:
         """Calls that are running their function or writing."""
         self._parked: dict[asyncio.Future[None], _Parked] = {}
         self._held = self._quiet = 0
-        self.replayed_ms = 0
-        """The cluster's time up to which stored outcomes have had their turn."""
         self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
         """The branches that have come to where their job was cancelled."""
         self._staying = 0
@@ -143,6 +136,7 @@ class Waits:
 
     async def store_facts(self, name: str, blocking: bool) -> None:
         """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
+        self.turns.order.queue_facts()
         if self._table.collect_facts():
             if not await self._table.store_facts(blocking):
                 await self.leave(name, blocking)
@@ -197,22 +191,19 @@ class Waits:
             task.cancel(WHY)
         cleanup.has_begun = True
 
-    async def take_turn(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
-        """Wait until the outcomes that came before the first of these have been replayed."""
-        names = [call.name for call in calls if self._table.is_settled(call.name)]
-        end_ms = min(self._table.stored[name].end_ms for name in names)
-        if end_ms <= self.replayed_ms:
+    async def take_turn(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
+        """Wait until the task may see the outcome of a call."""
+        turns = self.turns
+        if turns.passes(name, task, is_new):
             return
-        if branches.is_alone(task):
-            self.replayed_ms = end_ms + _SAME_TIME_MS
-            return
+        assert task is not None
         self._branches.add(task)
-        self._held += 1
         try:
-            while end_ms > self.replayed_ms:
-                await self._park(names, _MAX_POLL_MS, is_held=True, turn_ms=end_ms)
+            await self._park([name], math.inf, turns.wait(name, task), is_held=True)
+            while name in turns.waiting:
+                await self._park([name], math.inf, turns.wait(name, task), is_held=True)
         finally:
-            self._held -= 1
+            turns.withdraw(name)
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `CheckpointTable.write` does."""
@@ -222,19 +213,26 @@ class Waits:
         finally:
             self.add_in_flight(-1)
 
-    async def _park(self, names: Sequence[str], wait_ms: float, **how: Any) -> None:
+    async def _park(
+        self,
+        names: Sequence[str],
+        wait_ms: float,
+        woken: asyncio.Future[None] | None = None,
+        is_held: bool = False,
+    ) -> None:
         self._decision.raise_if_stopped(False)
         task = asyncio.current_task()
         assert task is not None
         loop = asyncio.get_running_loop()
-        woken: asyncio.Future[None] = loop.create_future()
-        timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = _Parked(names, task, self.scopes.current, **how)
+        woken = woken or loop.create_future()
+        timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, _resolve, woken)
+        self._parked[woken] = _Parked(names, task, self.scopes.current, is_held)
         self._watch_soon(loop)
         try:
             await woken
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
             del self._parked[woken]
             if self._parked:  # if this call was cancelled, its branch may end without another
                 self._watch_soon(loop)
@@ -310,14 +308,18 @@ class Waits:
         if decision.has_ended or decision.is_made or self._context.is_interrupted:
             return
         is_busy = self._in_flight or (self._staying and not self._leaving)
-        if not self._parked or (is_busy and not self._held):
+        if self.turns.is_moving or not self._parked:
+            return
+        if self.turns.waiting:
+            self._limit_patience(loop)
+        if is_busy and not self._held:
             return
         self._branches = {task for task in self._branches if not task.done()}
-        roots = set(map(branches.root_of, self._branches))
+        roots = branches.roots_of(self._branches)
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
         is_overdue = self._leaving > 0 and checks >= _PROMPT_CHECKS and not is_enqueuing
         is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
-        action = self._next_action(roots, is_resting, is_overdue, checks)
+        action = self._next_action(roots, is_resting, is_overdue)
         self._quiet = 0 if action is None else self._quiet + 1
         if action is not None and (
             self._quiet > _QUIET_CHECKS or all(map(branches.is_alone, roots))
@@ -326,30 +328,27 @@ class Waits:
             action()
         elif action is None and not self._held:
             self._warn_if_held(loop.time())
-        if checks < (_TURN_CHECKS if self._held else _PROMPT_CHECKS) or self._quiet:
+        if checks < _PROMPT_CHECKS or self._quiet:
             self._watcher = loop.call_soon(self._watch, loop, checks + 1)
         else:
             delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
             self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
 
     def _next_action(
-        self, roots: set[asyncio.Task[Any]], is_resting: bool, is_overdue: bool, checks: int
+        self, roots: set[asyncio.Task[Any]], is_resting: bool, is_overdue: bool
     ) -> Callable[[], None] | None:
         """Choose the earliest of the stored events that are left, and else the suspension."""
         timers = self._timers() if is_resting or self._held else []
         if is_resting and is_overdue:
             return partial(self._suspend, roots, timers)
-        turns = [each for each in self._parked.values() if each.turn_ms]
-        turns_ms = sorted(each.turn_ms for each in turns)
-        free = [x for x in timers if not any(branches.encloses(x, each.task) for each in turns)]
-        timer = self._interruptions.next_to_fire(free)
-        if turns and (timer is None or turns_ms[0] <= self._interruptions.end_of(timer)[0]):
-            # A wide fan-out takes its turns in groups, so that a replay stays linear.
-            give = partial(self._give_turn, turns_ms[len(turns) // 8] + _SAME_TIME_MS)
-            return give if is_resting or checks >= _TURN_CHECKS else None
-        if timer is not None:
+        if (timer := self._due_timer(timers)) is not None:
             is_ready = is_resting or not self._is_working_within(timer)
             return partial(self._expire, timer) if is_ready else None
+        turns, expiries = self.turns, list(map(expiry_of, timers))
+        if turns.waiting or any(map(turns.has_place, expiries)):
+            self._limit_patience(asyncio.get_running_loop())
+            may_give_up = is_resting and turns.can_give_up()
+            return partial(turns.give_up, expiries) if may_give_up else None
         if not is_resting:
             return None
         if self._to_cancel and not self._leaving:
@@ -358,6 +357,26 @@ class Waits:
             return partial(self._suspend, roots, timers)
         may_end_soon = timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
         return None if may_end_soon else self._give_up
+
+    def _due_timer(self, timers: list[Timer]) -> Timer | None:
+        """Return the stored time limit that must expire before any further turn."""
+        turns, interruptions = self.turns, self._interruptions
+        placed = [timer for timer in timers if turns.has_place(expiry_of(timer))]
+        if (timer := next((x for x in placed if turns.is_next(expiry_of(x))), None)) is not None:
+            return timer
+        waiting = turns.waiting.values()
+        others = [timer for timer in timers if timer not in placed]
+        free = [x for x in others if not any(branches.encloses(x, each.task) for each in waiting)]
+        if (timer := interruptions.next_to_fire(free)) is None:
+            return None
+        end_ms, _ = interruptions.end_of(timer)
+        return timer if all(end_ms < each.end_ms for each in waiting) else None
+
+    def _is_timer_due(self) -> bool:
+        return self._held > 0 and self._due_timer(self._timers()) is not None
+
+    def _limit_patience(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.turns.limit_patience(loop, map(self._interruptions.time_left_s, self._timers()))
 
     def _expire(self, timer: Timer) -> None:
         timer.expire()
@@ -372,10 +391,8 @@ class Waits:
     def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
         if any(future.done() for future in self._parked):
             return True
-        if not is_observed(loop):  # a plain handler's own: any timer but ours may be a deadline
-            live = [each for each in getattr(loop, "_scheduled", ()) if not each.cancelled()]
-            if len(live) > len(self._parked):
-                return True
+        if not is_observed(loop) and introspection.has_other_timers(loop):
+            return True  # in a plain handler's own loop, any timer but ours may be a deadline
         waiting = (each.scope for each in self._parked.values())
         passive, nested = self.scopes.divide(branches.family_of(roots), waiting)
         tasks = {each for each in nested if isinstance(each, asyncio.Task)}
@@ -398,18 +415,15 @@ class Waits:
 
     def _wake_held(self) -> None:
         for future, parked in self._parked.items():
-            if parked.is_held and not parked.turn_ms:
-                _resolve(future)
-
-    def _give_turn(self, until_ms: int) -> None:
-        self.replayed_ms = max(self.replayed_ms, until_ms)
-        for future, parked in sorted(self._parked.items(), key=lambda pair: pair[1].turn_ms):
-            if 0 < parked.turn_ms <= until_ms:
+            if parked.is_held and parked.names[0] not in self.turns.waiting:
                 _resolve(future)
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
         deadlines = self._interruptions.queue_deadlines(timers)
         self.before_suspending()
+        order = self.turns.order
+        if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
+            order.queue_facts()
         if self._table.collect_facts() and not self._table.is_refused:
             self._record(self._store_last_facts())
             return

@@ -37,6 +37,8 @@ class Writer(NamedTuple):
     """The values for which the cluster had no room, by checkpoint key, until their runs resume."""
     background: Callable[[CheckpointWrite], Future[CheckpointResult]] | None = None
     """Writes without blocking its caller, in any thread. A test's inline worker has none."""
+    is_in_order: Callable[[], bool] = lambda: False
+    """Whether writes return to the caller's event loop in the order in which they are stored."""
 
     def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
         """Begin a write. The future gets any error."""

@@ -33,9 +33,16 @@ class Origin(NamedTuple):
     scope: Scope | None = None
 
 
+class Family(WeakSet[asyncio.Task[Any]]):
+    """The tasks that one handler has started."""
+
+    steps = 0
+    """How often one of them has begun, been resumed or been cancelled."""
+
+
 ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
 """Of the tasks that handlers have started."""
-FAMILIES: WeakKeyDictionary[asyncio.Task[Any], WeakSet[asyncio.Task[Any]]] = WeakKeyDictionary()
+FAMILIES: WeakKeyDictionary[asyncio.Task[Any], Family] = WeakKeyDictionary()
 """The same tasks, by their handler's own task."""
 
 
@@ -65,7 +72,7 @@ class _TaskFactory:
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, options)
         parent, tick = asyncio.current_task(loop), next(TICKS)
-        task = self._create(loop, _Contained(coroutine), options)
+        task = self._create(loop, contained := _Contained(coroutine), options)
         if parent is not None:
             origin = ORIGINS.get(parent)
             root = ref(parent) if origin is None else origin.root
@@ -73,8 +80,9 @@ class _TaskFactory:
             scope = SCOPE.get() if context is None else context.get(SCOPE)
             ORIGINS[task] = Origin(root, ref(parent), tick, scope)
             if (family := FAMILIES.get(first := root() or parent)) is None:
-                family = FAMILIES[first] = WeakSet()
+                family = FAMILIES[first] = Family()
             family.add(task)
+            contained.family = family
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:
@@ -90,6 +98,7 @@ class _Contained(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Any) -> None:
         self._coroutine = coroutine
+        self.family: Family | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)
@@ -98,17 +107,18 @@ class _Contained(Coroutine[Any, Any, Any]):
         return self._coroutine.__await__()  # type: ignore[no-any-return]
 
     def send(self, value: Any) -> Any:
-        return _step(self._coroutine.send, value)
+        return self._step(self._coroutine.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return _step(self._coroutine.throw, *error)
+        return self._step(self._coroutine.throw, *error)
 
     def close(self) -> None:
         self._coroutine.close()
 
-
-def _step(resume: Callable[..., Any], *arguments: Any) -> Any:
-    try:
-        return resume(*arguments)
-    except (SystemExit, KeyboardInterrupt) as error:
-        raise HandlerExited(error) from error
+    def _step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
+        if self.family is not None:
+            self.family.steps += 1
+        try:
+            return resume(*arguments)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise HandlerExited(error) from error

@@ -80,7 +80,11 @@ class Session:
         self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
         write = partial(write_checkpoint, client, keeper, self._checkpoints.write)
         target = ProxyTarget(client, write, self._is_handing_over)
-        writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
+        writer = writer_of(target)._replace(
+            may_stay=self._may_stay,
+            clock=clock_of(self.loop),
+            is_in_order=self._checkpoints.is_in_order,
+        )
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
             options.name,

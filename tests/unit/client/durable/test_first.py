@@ -1,7 +1,5 @@
 """`first`: the earliest of several messages, children and sleeps."""
 
-import asyncio
-
 import pytest
 
 from support.tasks.durable import double
@@ -14,15 +12,6 @@ from timeball.client.testing import ImmediateCluster
 @task
 async def slow() -> None:
     await current_execution().sleep("nap", 2 * HOUR)
-
-
-async def test_the_error_for_a_race_names_first():
-    async def body(run):
-        waits = [asyncio.create_task(run.receive(name)) for name in ("approve", "reject")]
-        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-
-    with pytest.raises(TaskFailed, match=r"run\.first"):
-        await result_of(body)
 
 
 async def test_the_earlier_message_wins_in_every_replay_and_the_other_stays_unread():

@@ -1,0 +1,233 @@
+"""All that durable tasks read from asyncio's private state, closures, frames and source files.
+
+Python has no public answer to these questions. Each function says what it returns when it cannot
+tell, and that answer is the safe one: a run stays in its worker longer, or it gets a warning.
+
+    is_working           Can any of these tasks make progress?
+    is_waiting_for       Does one task wait for another?
+    awaited_by           What does a task wait for?
+    has_failed           Has a task ended with an error?
+    has_ready_callbacks  Has a loop anything to run now?
+    has_other_timers     Could a timer of this loop be a time limit?
+    is_in_finally        Is the calling code of a handler cleaning up?
+
+A future that a done callback holds is a *join*, as in `gather`, `shield` and any task group.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import functools
+import gc
+import linecache
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from itertools import dropwhile, takewhile
+from traceback import walk_stack
+from types import CoroutineType, FrameType, MethodType
+from typing import Any
+
+Task = asyncio.Task[Any]
+Future = asyncio.Future[Any]
+
+_ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
+
+
+# --- tasks and loops -------------------------------------------------------------------------
+
+
+def is_working(
+    tasks: Collection[Task],
+    parked: Collection[Future],
+    passive: Collection[Task],
+    family: Iterable[Task],
+    has_timer: Callable[[Task], bool],
+) -> bool:
+    """Whether any of these tasks, or a task that they wait for, needs more than `parked`.
+
+    A task in `passive` rests whatever it waits for. `family` has all that they could wait for.
+    A wait that is not recognised counts as work.
+    """
+    joined = functools.cache(lambda: _joins(family))
+    pending: list[Future] = list(tasks)
+    seen: set[Future] = set()
+    resting: list[Task] = []
+    wanted: set[int] = set()
+    while pending:
+        future = pending.pop()
+        if future in seen or future.done() or future in parked:
+            continue
+        seen.add(future)
+        if not isinstance(future, asyncio.Task):
+            members = getattr(future, "_children", None) or joined().get(future)
+            if not members or all(each.done() for each in members) or _has_others(members, future):
+                return True
+            pending += members
+        elif (waiter := awaited_by(future)) is None:
+            return True
+        elif future in passive:
+            resting.append(future)
+        elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
+            wanted.add(id(lock))
+            if has_timer(future):
+                return True
+        else:
+            resting.append(future)
+            pending.append(waiter)
+    # A lock that no waiting branch holds belongs to another execution, which will release it.
+    return bool(wanted) and not wanted <= {id(x) for task in resting for x in _entered_by(task)}
+
+
+def is_waiting_for(task: Task, other: Task) -> bool:
+    """Whether a task awaits another, directly or through joins. False if it cannot tell."""
+    found: list[Future] = [other]
+    for future in found:
+        found += [join for join in _joins_of(future) if join not in found]
+    return getattr(task, "_fut_waiter", None) in found
+
+
+def awaited_by(task: Task) -> Future | None:
+    """Return the unfinished future that a task awaits. None if it can run, or if it cannot tell."""
+    waiter: Future | None = getattr(task, "_fut_waiter", None)
+    return None if waiter is None or waiter.done() else waiter
+
+
+def has_failed(branch: object) -> bool:
+    """Whether this is a task that has raised. False if it cannot tell, so its error is stored.
+
+    `Task.exception` would silence asyncio's report of an error that nobody retrieves.
+    """
+    return getattr(branch, "_exception", None) is not None
+
+
+def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether a loop has callbacks to run without waiting. True if it cannot tell."""
+    return bool(getattr(loop, "_ready", True))
+
+
+def has_other_timers(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether a loop has a live timer that is not Timeball's. True if it cannot tell."""
+    if (timers := getattr(loop, "_scheduled", None)) is None:
+        return True
+    callbacks = (getattr(each, "_callback", None) for each in timers if not each.cancelled())
+    return any(not _module_of(each).startswith("timeball.client.durable.") for each in callbacks)
+
+
+def _module_of(callback: object) -> str:
+    return str(getattr(callback, "__module__", ""))
+
+
+def _joins(family: Iterable[Task]) -> dict[Future, list[Future]]:
+    """Map each join among these tasks to the futures that it waits for."""
+    pending: list[Future] = list(family)
+    joined: defaultdict[Future, list[Future]] = defaultdict(list)
+    for future in pending:
+        for join in _joins_of(future):
+            if join not in joined:
+                pending.append(join)
+            joined[join].append(future)
+    return joined
+
+
+def _joins_of(future: Future) -> set[Future]:
+    held = (each for callback in _callbacks(future) for each in _held_by(callback))
+    return {x for x in held if isinstance(x, asyncio.Future) and not isinstance(x, asyncio.Task)}
+
+
+def _has_others(members: Collection[Future], join: Future) -> bool:
+    """`asyncio.wait` may also wait for futures that are not tasks, and only counts them."""
+    for callback in _callbacks(next(iter(members))):
+        variables = _closure_of(callback)
+        if variables.get("waiter") is join and isinstance(count := variables.get("counter"), int):
+            return count > len(members)
+    return False
+
+
+def _held_by(callback: Any) -> Iterator[object]:
+    """Yield what a callback is bound to, and the attributes of that."""
+    bound = [getattr(callback, "__self__", None), *_closure_of(callback).values()]
+    for each in bound + list(callback.args if isinstance(callback, functools.partial) else ()):
+        yield each
+        if not isinstance(each, asyncio.Future | asyncio.AbstractEventLoop):
+            yield from list(getattr(each, "__dict__", {}).values())
+
+
+def _closure_of(callback: Any) -> dict[str, object]:
+    variables = {}
+    if cells := getattr(callback, "__closure__", None):
+        for name, cell in zip(callback.__code__.co_freevars, cells, strict=True):
+            with suppress(ValueError):  # it is not assigned yet
+                variables[name] = cell.cell_contents
+    return variables
+
+
+def _callbacks(future: Future) -> list[object]:
+    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+# --- locks -----------------------------------------------------------------------------------
+# A lock does not record its holder, so only the coroutines tell whether a parked branch has it.
+
+
+def _coroutines(task: Task) -> Iterator[CoroutineType[Any, Any, Any]]:
+    awaited: Any = task.get_coro()
+    while type(awaited := getattr(awaited, "_coroutine", awaited)) is CoroutineType:
+        yield awaited
+        awaited = awaited.cr_await
+
+
+def _awaited_lock(task: Task) -> object | None:
+    for each in _coroutines(task):
+        if each.cr_code in _ACQUIRES and each.cr_frame is not None:
+            lock: object = each.cr_frame.f_locals["self"]
+            return lock
+    return None
+
+
+def _entered_by(task: Task) -> Iterator[object]:
+    """Yield a task's variables, and the managers of its open `with` blocks."""
+    for each in gc.get_referents(*_coroutines(task)):
+        yield each.__self__ if type(each) is MethodType else each
+
+
+# --- frames ----------------------------------------------------------------------------------
+
+
+def is_in_finally(on_unknown: Callable[[str], None]) -> bool:
+    """Whether the caller is in a `finally` block of its handler, or leaves a `with` block.
+
+    A function whose source cannot be read counts as outside one, and `on_unknown` gets its name.
+    """
+    for frame in _frames_of_handler():
+        code = frame.f_code
+        if code.co_name in ("__exit__", "__aexit__"):
+            return True
+        if (blocks := _finally_blocks(code.co_filename)) is None:
+            on_unknown(code.co_name)
+        elif any(frame.f_lineno in lines for lines in blocks):
+            return True
+    return False
+
+
+def _frames_of_handler() -> Iterator[FrameType]:
+    def is_ours(frame: FrameType) -> bool:
+        return str(frame.f_globals.get("__name__")).startswith(("timeball.client.", "asyncio."))
+
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    return takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
+
+
+@functools.cache
+def _finally_blocks(filename: str) -> list[range] | None:
+    """A frame does not show that it is in such a block, unless an exception has led there."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(filename)))
+    except (SyntaxError, ValueError):
+        return None
+    if not tree.body:
+        return None
+    blocks = (x.finalbody for x in ast.walk(tree) if isinstance(x, ast.Try | ast.TryStar))
+    return [range(body[0].lineno, (body[-1].end_lineno or 0) + 1) for body in blocks if body]
