@@ -14,8 +14,8 @@ RULES = (
         "replay-runs-a-stored-checkpoint",
         "The function of a stored checkpoint does not run again.",
         f"{RUN}._finish",
-        "if not any(table.is_settled(call.name) for call in calls):",
-        "table.stored.pop(calls[0].name, None)\n            if True:",
+        "if is_new := not any(table.is_settled(call.name) for call in calls):",
+        "table.stored.pop(calls[0].name, None)\n            if is_new := True:",
         ["test_a_task_resumes_with_its_stored_values_and_uses_one_attempt"],
     ),
     Mutant(
