@@ -1,0 +1,418 @@
+"""Makes an agent of Pydantic AI durable: `Agent(model, capabilities=[Durable()])`.
+
+Pydantic AI gives its engine each model request, tool call and `durable_operation` as an operation
+with a JSON result. Here each one becomes a checkpoint. Needs the `pydantic-ai` extra.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import uuid
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from datetime import timedelta
+from typing import Any, Literal, TypeVar
+
+from timeball.client.agents import calls, retries
+from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
+from timeball.client.handlers.context import NonRetryable, current_execution
+
+try:
+    from pydantic import JsonValue
+    from pydantic_ai import AgentRunResult, RunContext, durable_exec, exceptions, messages, toolsets
+    from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+    from pydantic_ai.capabilities import AbstractCapability
+    from pydantic_ai.models import Model
+    from pydantic_ai.toolsets.function import FunctionToolsetTool
+    from pydantic_core import to_json, to_jsonable_python
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"this module needs pip install '.[pydantic-ai]', run in a clone of Timeball ({error})",
+        name=error.name,
+    ) from error
+
+__all__ = ["Durable"]
+
+T = TypeVar("T")
+
+_UNCHANGED = {"unchanged": True}
+_MAX_ERROR_CHARS = 3_000
+_LISTINGS: ContextVar[dict[str, object]] = ContextVar("timeball_tool_listings")
+"""The latest listing of each toolset in this run of an agent."""
+
+
+def _not_storable(error: Exception) -> CheckpointError:
+    return CheckpointError(
+        f"a tool or hook has run, but its result cannot be stored: {error}; return data that "
+        "Pydantic can serialise as JSON"
+    )
+
+
+class Durable(durable_exec.BaseDurabilityCapability[Any]):
+    """The capability that makes an agent durable inside a task. Elsewhere it changes nothing.
+
+    Args:
+        stream: The stream to which the text of the model is written as it arrives.
+        name: The start of the checkpoints' names. Default: the agent's `name`, or "agent".
+        models: By any id, the `Model` objects other than the agent's own that a run may use.
+        event_stream_handler: Gets the run's events. A replay does not repeat them.
+    """
+
+    engine_spec = durable_exec.DurabilityEngineSpec(
+        engine_name="Timeball",
+        durable_unit_noun="checkpoint",
+        durable_container_noun="task",
+        codec=durable_exec.JSON_CODEC,
+        serialization_failure=_not_storable,
+        # A replay then connects to no MCP server until it has a new call to make.
+        toolset_lifecycles={
+            "function": "enter-always",
+            "mcp": "enter-in-durable-unit",
+            "dynamic": "enter-never",
+        },
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+    )
+
+    def __init__(
+        self,
+        *,
+        stream: str | None = None,
+        name: str | None = None,
+        models: Mapping[str, Model] | None = None,
+        event_stream_handler: EventStreamHandler[Any] | None = None,
+    ) -> None:
+        self._tokens = calls.TokenStream(stream)
+        self._on_events = event_stream_handler
+        handler = event_stream_handler if stream is None else self._handle_events
+        super().__init__(models=models, event_stream_handler=handler, name=name)
+
+    def for_agent(self, agent: AbstractAgent[Any, Any]) -> AbstractCapability[Any]:
+        """Bind a copy to the agent, which needs no name."""
+        named = copy.copy(self)
+        named.name = self.name or agent.name or "agent"
+        return super(Durable, named).for_agent(agent)
+
+    @property
+    def in_durable_context(self) -> bool:
+        """Whether this is a task, and not the function of one of its checkpoints."""
+        return calls.durable_run() is not None
+
+    def get_durable_operation_backend(self) -> durable_exec.DurableOperationBackend[Any]:
+        """Return what turns operations into checkpoints."""
+        return _Checkpoints(self.name, stores_events=self._on_events is not None)
+
+    def get_wrapper_toolset(
+        self, toolset: toolsets.AbstractToolset[Any]
+    ) -> toolsets.AbstractToolset[Any] | None:
+        """Also cover the toolsets of an application's own classes, which the base leaves out."""
+        wrapped = super().get_wrapper_toolset(toolset)
+        if not self.in_durable_context:
+            return wrapped
+        covered = toolsets.WrapperToolset | toolsets.ExternalToolset | toolsets.FunctionToolset
+        return (wrapped or toolset).visit_and_replace(
+            lambda leaf: leaf if isinstance(leaf, covered) else _OwnToolset(leaf)
+        )
+
+    # --- one run -----------------------------------------------------------------------------
+
+    def get_default_run_id(self) -> str | None:
+        """Return an id that a replay gets again."""
+        if (run := calls.durable_run()) is None:
+            return None
+        generation = run.delivery.durable.generation if run.delivery.durable else 0
+        place = [run.execution_id, generation, run.scope_name, run.next_name(f"${self.name} id")]
+        return str(uuid.uuid5(uuid.NAMESPACE_URL, ascii(place)))
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        """Return an id that a replay gets again."""
+        return durable_exec.conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    async def wrap_run(
+        self, ctx: RunContext[Any], *, handler: Callable[[], Awaitable[AgentRunResult[Any]]]
+    ) -> AgentRunResult[Any]:
+        """Run the agent in a scope of its own, and decide whether its error is worth a retry."""
+        if (run := calls.durable_run()) is None:
+            return await handler()
+        outer = _LISTINGS.set({})
+        try:
+            with calls.agent_scope(run, self.name) as is_repeat, durable_exec.replay_scope():
+                await calls.check_prompt(run, _text_of(ctx.prompt), is_repeat)
+                return await super().wrap_run(ctx, handler=handler)
+        except Exception as error:
+            _mark(error)
+            raise
+        finally:
+            _LISTINGS.reset(outer)
+
+    async def wrap_tool_validate(
+        self, ctx: RunContext[Any], *, call: messages.ToolCallPart, **rest: Any
+    ) -> dict[str, Any]:
+        """Give the validators and hooks of each call a scope."""
+        with _scope_of(call, "check "):
+            return await super().wrap_tool_validate(ctx, call=call, **rest)
+
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, call: messages.ToolCallPart, **rest: Any
+    ) -> Any:
+        """Give each tool call and its hooks a scope."""
+        with _scope_of(call, ""):
+            return await super().wrap_tool_execute(ctx, call=call, **rest)
+
+    async def dispatch_concurrent_unit(
+        self,
+        ctx: RunContext[Any],  # noqa: ARG002
+        key: str,  # noqa: ARG002
+    ) -> durable_exec.UnitRunner | None:
+        """Give a scope to work that runs beside the agent's own, such as a parallel guardrail."""
+        if (run := calls.durable_run()) is None:
+            return None
+        name = run.next_name("branch")
+
+        async def run_in_scope(body: Callable[[], Awaitable[T]], /) -> T:
+            with run.scope(name):
+                return await body()
+
+        return run_in_scope
+
+    async def durable_sleep(self, seconds: float) -> None:
+        """Suspend for the framework's own pauses, such as the one before it retries a request."""
+        run = current_execution()
+        await run.sleep(run.next_name("pause"), timedelta(seconds=seconds))
+
+    def external_event_waiter(self) -> durable_exec.ExternalEventWaiter:
+        """Return the waiter whose tokens are names of messages."""
+        return _MessageWaiter()
+
+    # --- tokens ------------------------------------------------------------------------------
+
+    @property
+    def has_wrap_run_event_stream(self) -> bool:
+        """Whether requests are streamed. Outside a task, `stream` does not make them so."""
+        return self._on_events is not None or self._tokens.is_open
+
+    async def _handle_events(
+        self, ctx: RunContext[Any], events: AsyncIterable[messages.AgentStreamEvent]
+    ) -> None:
+        async def written() -> AsyncIterator[messages.AgentStreamEvent]:
+            async for event in events:
+                match event:
+                    case messages.PartStartEvent(part=messages.TextPart(content=text)):
+                        self._tokens.write(text)
+                    case messages.PartDeltaEvent(delta=messages.TextPartDelta(content_delta=text)):
+                        self._tokens.write(text)
+                yield event
+
+        rest = written()
+        if self._on_events is not None:
+            await self._on_events(ctx, rest)
+        async for _ in rest:
+            pass
+
+
+def _scope_of(call: messages.ToolCallPart, prefix: str) -> AbstractContextManager[None]:
+    if (run := calls.durable_run()) is None:
+        return nullcontext()
+    arguments = call.args if isinstance(call.args, str) else json.dumps(call.args, default=str)
+    return calls.tool_scope(run, prefix + call.tool_name, call.tool_call_id, arguments)
+
+
+def _text_of(prompt: object) -> str:
+    parts = prompt if isinstance(prompt, list | tuple) else [prompt]
+    return "\n".join(part for part in parts if isinstance(part, str))
+
+
+class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any]]):
+    """Runs each operation as the next checkpoint of its kind in the current scope."""
+
+    def __init__(self, agent_name: str, stores_events: bool) -> None:
+        config = durable_exec.RoleBasedOperationConfig[Mapping[str, Any]](
+            model={}, event={}, capability={}, tool={}, resolve_tool=_config_of_tool
+        )
+        super().__init__(agent_name=agent_name, config=config)
+        self._prefix = f"{agent_name}__"
+        self._stores_events = stores_events
+
+    async def execute(
+        self,
+        *,
+        operation_id: durable_exec.DurableOperationId,
+        name: str,
+        body: Callable[[], Awaitable[object]],
+        **_: object,
+    ) -> object:
+        match operation_id:
+            case durable_exec.ModelRequestId():
+                return await _request(body)
+            case durable_exec.ToolsetCallToolId():
+                return await _checkpoint("result", body)
+            case durable_exec.ToolsetValidateToolArgumentsId():
+                return await _checkpoint("arguments", body)
+            case durable_exec.ToolsetGetToolsId(toolset_id=toolset):
+                return await _listing(f"tools of {toolset}", body)
+            case durable_exec.ToolsetGetInstructionsId(toolset_id=toolset):
+                return await _listing(f"instructions of {toolset}", body)
+            case durable_exec.CapabilityOperationId(capability_id=owner, operation=operation):
+                return await _checkpoint(f"{owner}.{operation}", body)
+            case durable_exec.EventStreamHandlerId():
+                return await _checkpoint("event", body) if self._stores_events else None
+        return await _checkpoint(name.removeprefix(self._prefix), body)
+
+
+def _config_of_tool(
+    _operation: object, tool: object, _name: str
+) -> Mapping[str, Any] | Literal[False]:
+    """Return False for a tool that is no checkpoint, because it makes durable calls itself."""
+    if isinstance(tool, FunctionToolsetTool) and isinstance(tool.toolset, toolsets.FunctionToolset):
+        defined = tool.toolset.tools.get(tool.original_name or tool.tool_def.name)
+        if defined is not None and calls.is_marked(defined.function):
+            return False
+    return {}
+
+
+async def _checkpoint(name: str, body: Callable[[], Awaitable[object]]) -> object:
+    """Also tell the instrumentation whether it ran, so that a replay's spans are left out."""
+    has_run = False
+
+    async def call() -> Any:
+        nonlocal has_run
+        has_run = True
+        return await body()
+
+    try:
+        return await calls.checkpoint(name, call)
+    finally:
+        durable_exec.record_durable_unit(executed=has_run)
+
+
+async def _listing(name: str, body: Callable[[], Awaitable[object]]) -> object:
+    """A toolset is listed before each request. Store its schemas only when they have changed."""
+    latest = _LISTINGS.get({})
+
+    async def changes() -> object:
+        listing = await body()
+        return _UNCHANGED if name in latest and latest[name] == listing else listing
+
+    if (stored := await _checkpoint(name, changes)) != _UNCHANGED:
+        latest[name] = stored
+    return copy.deepcopy(latest[name])
+
+
+class _OwnToolset(toolsets.WrapperToolset[Any]):
+    """Stores the results of a toolset that implements `call_tool` itself."""
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any
+    ) -> Any:
+        codec = durable_exec.JSON_CODEC
+
+        async def call() -> object:
+            result = await self.wrapped.call_tool(name, tool_args, ctx, tool)
+            is_whole = isinstance(result, messages.ToolReturn)
+            try:
+                whole = result if is_whole else messages.ToolReturn(result)
+                return [is_whole, codec.dump(messages.ToolReturn, whole)]
+            except (TypeError, ValueError) as error:
+                raise _not_storable(error) from error
+
+        stored: Any = await _checkpoint("result", call)
+        returned = codec.load(messages.ToolReturn, stored[1])
+        return returned if stored[0] else returned.return_value
+
+
+class _MessageWaiter(durable_exec.ExternalEventWaiter):
+    """Waits for an approval or another answer: `job.send_message(token, answer)`."""
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        run = current_execution()
+
+        async def hand_out() -> Any:
+            token = run.checkpoint_key
+            return {"token": token, "answer": await ask(token)}
+
+        asked = await calls.checkpoint(name, hand_out)
+        answer: JsonValue = asked["answer"]
+        if answer is None:
+            try:
+                answer = await run.receive(asked["token"], timeout=timeout)
+            except ReceiveTimeout:
+                raise durable_exec.ExternalEventError(f"No answer within {timeout}.") from None
+        return answer
+
+
+# --- errors of the model ---------------------------------------------------------------------
+
+
+class ModelFailed(Exception):
+    """A model's error in a form that can be stored, for when a fallback or a retry follows it.
+
+    The framework's own classes cannot be found by name: several of them share one.
+    """
+
+
+async def _request(body: Callable[[], Awaitable[object]]) -> object:
+    async def call() -> object:
+        try:
+            return await body()
+        except exceptions.ModelAPIError as error:
+            raise ModelFailed(_name_of(type(error)), _fields_of(error)) from error
+
+    try:
+        return await _checkpoint("model", call)
+    except ModelFailed as failed:
+        raised = failed.__cause__ or _rebuilt(*failed.args)
+    raise raised
+
+
+def _name_of(kind: type) -> str:
+    return " ".join(each.__name__ for each in (kind, *kind.__bases__))
+
+
+def _fields_of(error: Exception) -> dict[str, Any]:
+    fields = {name: value for name, value in vars(error).items() if name[0] != "_"}
+    for name, value in fields.items():
+        if len(to_json(value, fallback=str)) > _MAX_ERROR_CHARS:
+            fields[name] = value[:_MAX_ERROR_CHARS] if isinstance(value, str) else None
+    return dict(to_jsonable_python(fields, fallback=str))
+
+
+def _rebuilt(name: str, fields: dict[str, Any]) -> Exception:
+    base = exceptions.ModelAPIError
+    kind = next((each for each in _subclasses(base) if _name_of(each) == name), base)
+    error = kind.__new__(kind, fields["message"])
+    vars(error).update(fields)
+    return error
+
+
+def _subclasses(kind: type[T]) -> Iterator[type[T]]:
+    for each in kind.__subclasses__():
+        yield each
+        yield from _subclasses(each)
+
+
+def _mark(error: Exception) -> None:
+    if _is_permanent(error):
+        NonRetryable.mark(error)
+    elif isinstance(error, exceptions.FallbackExceptionGroup):
+        waits = [_wait_s(each) or 0 for each in error.exceptions if not _is_permanent(each)]
+        retries.mark_wait(error, min(waits))  # one model is enough
+    else:
+        retries.mark_wait(error, _wait_s(error))
+
+
+def _wait_s(error: BaseException) -> float | None:
+    return durable_exec.model_error_retry_after(error, maximum=float("inf"))
+
+
+def _is_permanent(error: BaseException) -> bool:
+    if isinstance(error, exceptions.FallbackExceptionGroup):
+        return all(map(_is_permanent, error.exceptions))
+    if isinstance(error, exceptions.ModelQuotaExceededError):
+        return True
+    if isinstance(error, exceptions.ModelHTTPError):
+        return retries.is_permanent(error.status_code, error.headers or {})
+    is_rejected = isinstance(error, exceptions.ModelRequestRejectedError)
+    return is_rejected or durable_exec.is_non_retryable(error)

@@ -1,0 +1,26 @@
+"""Keeps the frameworks from reporting to anyone, and runs agents as tasks."""
+
+import pytest
+
+from support.agents.jobs import Jobs
+from support.agents.model_server import OFFLINE, ModelServer
+from timeball.testing import RecordingCluster
+
+
+@pytest.fixture(autouse=True)
+def _offline(monkeypatch):
+    for name, value in OFFLINE.items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.fixture
+def model():
+    """A model server. Add the answers to its `script`."""
+    with ModelServer() as server:
+        yield server
+
+
+@pytest.fixture
+def jobs():
+    with RecordingCluster(raise_errors=False) as cluster:
+        yield Jobs(cluster)
