@@ -117,6 +117,7 @@ if TYPE_CHECKING:
     from timeball.client.api.current import current_sync_client as current_sync_client
     from timeball.client.api.current import use_client as use_client
     from timeball.client.api.sync_client import SyncClient as SyncClient
+    from timeball.client.durable.errors import BlockTimeout as BlockTimeout
     from timeball.client.durable.errors import CheckpointError as CheckpointError
     from timeball.client.durable.errors import CheckpointMismatch as CheckpointMismatch
     from timeball.client.durable.errors import ChildFailed as ChildFailed
@@ -176,7 +177,7 @@ _LAZY = {
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
-    "durable.errors": "CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
+    "durable.errors": "BlockTimeout CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
     "handlers.durable_methods": "BlockingCalls Snooze Suspended",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",

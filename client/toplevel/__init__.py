@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from timeball.client import (
         App,
+        BlockTimeout,
         ChildFailed,
         Cron,
         Debounce,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "App",
+    "BlockTimeout",
     "ChildFailed",
     "Cron",
     "Debounce",

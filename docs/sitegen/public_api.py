@@ -42,7 +42,7 @@ PAGES = {
         {
             CLIENT: "StreamReader SyncStreamReader "
             "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
-            "CheckpointMismatch"
+            "CheckpointMismatch BlockTimeout"
         },
     ),
     "schedules": Page(
