@@ -169,7 +169,7 @@ OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
     5,
     Fault(QUIET_MS, "lose_responses", LEADER, "", 3_000, 0.5),
-    patches=[(enqueuers, "MEAN_PAUSE_S", 0.3)],
+    patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (400,))],
     shared_enqueues=True,
     limits=Limits(quotas={"shared-1": Quota(3)}),
 )

@@ -25,6 +25,7 @@ from timeball.client.errors import (
 
 MEAN_PAUSE_S = 3.0
 """Between two bursts."""
+TIMEOUTS_MS = (400, 2_000, 8_000)
 _INVALID_PRIORITY = 99
 _UNKNOWN, _REFUSED = "unknown", "refused"
 
@@ -43,7 +44,7 @@ class Enqueuers:
         """Of each call: the id of its execution, `_REFUSED` or `_UNKNOWN`."""
         process = Process(around.loop, name)
         parts = around, urls, name, process, rng
-        timeout_ms = rng.choice([400, 2_000, 8_000])
+        timeout_ms = rng.choice(TIMEOUTS_MS)
         gather_ms = rng.choice([None, None, 5])
         self._client = real_client(*parts, timeout_ms=timeout_ms, gather_creates_ms=gather_ms)
         self._sync_client = real_sync_client(*parts, timeout_ms=timeout_ms)
