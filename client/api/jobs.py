@@ -12,7 +12,7 @@ from timeball.client.api.base import job_segment, segment
 from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.messages import Consistency
-from timeball.client.times import Time
+from timeball.client.times import Duration, Time
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 
@@ -112,7 +112,12 @@ class JobCalls(ExecutionCalls):
         return await self._call(HttpCall("POST", path, messages.JobCancelled, body))
 
     async def send_outbox_rows(
-        self, rows: Sequence[messages.OutboxRow], *, seen_index: int, watched: Sequence[str] = ()
+        self,
+        rows: Sequence[messages.OutboxRow],
+        *,
+        seen_index: int,
+        watched: Sequence[str] = (),
+        timeout_ms: Duration | None = None,
     ) -> messages.RowsSent:
         """Create the job or workflow of each row, unless the row has one. For relays.
 
@@ -124,7 +129,9 @@ class JobCalls(ExecutionCalls):
         fields = {"rows": list(rows), "seen_index": seen_index}
         body = encode_request({**fields, "watched": list(watched)} if watched else fields)
         path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
-        return await self._call(HttpCall("POST", path, messages.RowsSent, body, repeat=safe))
+        return await self._call(
+            HttpCall("POST", path, messages.RowsSent, body, repeat=safe), timeout_ms
+        )
 
     async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:
         """Let the cluster forget up to 1,000 rows that are durably marked as sent. For relays."""

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -18,29 +17,35 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import errors, messages
-from timeball.client.api.base import BaseClient
+from timeball.client.api.base import BaseClient, read_call
 from timeball.client.api.connection import is_local
 from timeball.client.messages import MAX_PAYLOAD_BYTES, MAX_STORED_BYTES, is_reference
-from timeball.client.store import references
+from timeball.client.store import copies, references
+from timeball.client.store.access import (
+    Attempt,
+    Limits,
+    Runner,
+    StoreAccess,
+    StoreHealth,
+    start_in_thread,
+    wait_in_loop,
+    wait_in_thread,
+)
 from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, open_store
 from timeball.client.store.references import Extraction, needs_store
 from timeball.client.store.sweep import StoreCleaned, Sweep
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, Lane, encode, encode_request, pausing
-from timeball.client.transport.scopes import PerProcess
-
-log = logging.getLogger("timeball.client")
 
 T = TypeVar("T")
 View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.ParentResult)
 Item = TypeVar("Item", bound=messages.Request)
 
-_MAX_TRANSFERS = 8
 _MAX_REMEMBERED = 10_000
 _SEARCH_MS = 3_600_000
-_WARNING_INTERVAL_MS = 30_000
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
-_threads = PerProcess(partial(ThreadPoolExecutor, _MAX_TRANSFERS, "timeball-store"))
+_PERSISTENT: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
+"""Replaces the client's time limit within `persistently`."""
 
 
 class StoreCalls(BaseClient):
@@ -54,8 +59,6 @@ class StoreCalls(BaseClient):
     """Whether a `SyncClient` steps it, so that it must not suspend."""
     _lacks_store = False
     """Whether the cluster has said that it has no default store."""
-    _quiet_until_ms: int | None = None
-    """Until then, failed transfers are not logged again."""
     _on_store: Callable[[Store], None] | None = None
     """A worker learns here that it uses a store."""
 
@@ -72,12 +75,15 @@ class StoreCalls(BaseClient):
         if not is_reference(value):
             return value
         if digest := references.target_of(value)[0]:
-            if (store := await self._find_store()) is None:
+            by_ms = self._policy.now_ms() + self.timeout_ms
+            if (store := await self._find_store(by_ms)) is None:
                 raise errors.StoredValueLost(
                     "the value is not lost, but it is in an object store, and this process has "
                     f"none: {HOW_TO_SET}, the same as where the value was written"
                 )
-            value = await self._transfer(store, lambda: msgspec.msgpack.decode(store.read(digest)))
+            access = self._access(store, self._limits(by_ms))
+            data = await copies.read(access, digest)
+            value = await access.compute(partial(msgspec.msgpack.decode, data))
         literal = references.target_of(value)[1] if is_reference(value) else None
         return value if literal is None else msgspec.msgpack.decode(literal)
 
@@ -122,18 +128,34 @@ class StoreCalls(BaseClient):
             raise errors.InvalidRequest.at("adopt", "expected 16 hexadecimal digits")
         if (store := await self._find_store()) is None:
             raise errors.InvalidRequest(f"there is no object store: {HOW_TO_SET}")
-        sweep = Sweep(store, await self._store_info())
+        sweep = await self._new_sweep(store)
         if adopt is not None:
-            await self._transfer(store, partial(sweep.adopt, adopt))
-        return await self._sweep(store, sweep)
+            await sweep.adopt(adopt)
+        await sweep.take_turn(1)  # it shows whether the bucket keeps versions
+        return await self._sweep(sweep)
 
-    async def _sweep(self, store: Store, sweep: Sweep) -> StoreCleaned:
-        while prefixes := await self._transfer(store, sweep.next_prefixes, retries=False):
+    async def reset_stores(self) -> messages.StoreUses:
+        """Let workers use another object store than the one that the cluster has recorded.
+
+        The next worker that starts for each app and queue decides. Returns what was recorded.
+        """
+        return await self._call(HttpCall("DELETE", "/v1/store/uses", messages.StoreUses))
+
+    async def _new_sweep(self, store: Store) -> Sweep:
+        limits = Limits(each_ms=self.timeout_ms, retries_refusals=False)
+        access = self._access(store, limits, StoreHealth())  # no job waits for it
+        return Sweep(access, await self._store_info(), self._unwritten_notes)
+
+    async def _sweep(self, sweep: Sweep) -> StoreCleaned:
+        while prefixes := await sweep.next_prefixes():
             body = encode(messages.StoredPrefixes(prefixes))
             call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
-            found = await self._call(call._replace(wait_ms=_SEARCH_MS, once=True))
-            await self._transfer(store, partial(sweep.apply, found), retries=False)
+            await sweep.apply(await self._call(call._replace(wait_ms=_SEARCH_MS, once=True)))
         return sweep.result
+
+    @cached_property
+    def _unwritten_notes(self) -> dict[str, int]:
+        return {}
 
     # --- writing -----------------------------------------------------------------------------
 
@@ -141,10 +163,13 @@ class StoreCalls(BaseClient):
         # An outbox's row holds its values itself, and its relay moves them.
         if call.body and needs_store(call.body) and not self.is_transactional:
             limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
-            fields = references.fields_of(call.body)
-            if changed := await self._move_values(fields, call.lane is not Lane.LEASES, limit_ms):
+            by_ms, fields = self._policy.now_ms() + limit_ms, references.fields_of(call.body)
+            changed = await self._move_values(fields, call.lane is not Lane.LEASES, by_ms)
+            timeout_ms = by_ms - self._policy.now_ms()
+            if changed:
                 call = call._replace(body=encode(changed))
-                timeout_ms = min(limit_ms, self._max_request_ms or limit_ms)
+                timeout_ms = min(timeout_ms, self._max_request_ms or timeout_ms)
+            timeout_ms = max(timeout_ms, 1)
         return await super()._call(call, timeout_ms)
 
     async def _with_stored(self, item: Item) -> Item:
@@ -154,13 +179,13 @@ class StoreCalls(BaseClient):
             for name in _VALUE_FIELDS
             if (value := getattr(item, name, None)) is not None
         }
-        changed = await self._move_values(fields, True, None)
+        changed = await self._move_values(fields, True, self._policy.now_ms() + self.timeout_ms)
         if changed is None:
             return item
         return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
 
     async def _move_values(
-        self, fields: Mapping[str, msgspec.Raw], escapes: bool, timeout_ms: int | None
+        self, fields: Mapping[str, msgspec.Raw], escapes: bool, by_ms: int
     ) -> dict[str, Any] | None:
         """Return the fields to send once all that they refer to is durable; None if unchanged."""
         found = Extraction(moves=False, escapes=escapes)
@@ -172,16 +197,16 @@ class StoreCalls(BaseClient):
             return None if changed == fields else changed
         began_ms = self._policy.now_ms()
         # In a batch of reports, a node names the item that is too large.
-        if (usable := await self._store_for(field, size if escapes else 0)) is None:
+        if (usable := await self._store_for(field, size if escapes else 0, by_ms)) is None:
             return None if changed == fields else changed
         store, info = usable
         self._max_request_ms = store.keep_ms // 2
         found = Extraction(moves=True, escapes=escapes)
-        changed = await self._transfer(store, partial(found.request, fields))
+        access = self._access(store, self._limits(by_ms))
+        changed = await access.compute(partial(found.request, fields))
         for digest, data in found.objects.items():
             try:
-                write = partial(store.write, digest, data, info)
-                until_ms = await self._transfer(store, write, timeout_ms=timeout_ms)
+                until_ms = await copies.write(access, digest, data, info)
             except errors.StoredValueLost as error:
                 raise errors.InvalidRequest(error.detail) from None
             self._usable_until[digest] = began_ms + until_ms - info.now_ms - store.keep_ms // 4
@@ -192,9 +217,12 @@ class StoreCalls(BaseClient):
             self._usable_until.popitem(last=False)
         return changed
 
-    async def _store_for(self, field: str, size: int) -> tuple[Store, messages.StoreInfo] | None:
+    async def _store_for(
+        self, field: str, size: int, by_ms: int | None = None
+    ) -> tuple[Store, messages.StoreInfo] | None:
         """Return the store if the cluster can use one. Raises `TooLarge` if the value needs one."""
-        if (store := await self._find_store()) is not None and (info := await self._usable_info()):
+        store = await self._find_store(by_ms)
+        if store is not None and (info := await self._usable_info(by_ms)):
             return store, info
         if size > MAX_PAYLOAD_BYTES:
             remedy = "upgrade all nodes to use the store" if store else HOW_TO_SET
@@ -216,13 +244,13 @@ class StoreCalls(BaseClient):
 
     # --- reaching the store ------------------------------------------------------------------
 
-    async def _find_store(self) -> Store | None:
+    async def _find_store(self, by_ms: int | None = None) -> Store | None:
         """A test cluster's store comes before the configured one, and `timeball dev`'s after it."""
         is_test = not (self._uses_network and self._route is self._own)
         store = configured_store()
         is_development = store is None and is_local(self.connection_settings.urls)
         if is_test or (is_development and not self._lacks_store):
-            info = await self._usable_info()
+            info = await self._usable_info(by_ms)
             if info is not None and info.directory:
                 store = open_store(f"file://{quote(info.directory)}")
             self._lacks_store = store is None and not is_test
@@ -230,47 +258,39 @@ class StoreCalls(BaseClient):
             self._on_store(store)
         return store
 
-    async def _store_info(self) -> messages.StoreInfo:
-        return await self._get("/v1/store", messages.StoreInfo)
+    async def _store_info(self, by_ms: int | None = None) -> messages.StoreInfo:
+        left_ms = None if by_ms is None else max(by_ms - self._policy.now_ms(), 1)
+        return await self._call(read_call("/v1/store", messages.StoreInfo, {}), left_ms)
 
-    async def _usable_info(self) -> messages.StoreInfo | None:
+    async def _usable_info(self, by_ms: int | None) -> messages.StoreInfo | None:
         try:
-            return await self._store_info()
+            return await self._store_info(by_ms)
         except (errors.NotFound, errors.Conflict):  # a node runs an earlier release
             return None
 
-    async def _transfer(
-        self,
-        store: Store,
-        work: Callable[[], T],
-        *,
-        timeout_ms: int | None = None,
-        retries: bool = True,
-    ) -> T:
-        """Use the store outside the event loop, and retry. Raises `Unavailable`."""
-        policy, failures = self._policy, 0
-        by_ms = policy.now_ms() + (timeout_ms or self.timeout_ms)
-        is_virtual = self.surroundings.elsewhere is not nullcontext  # threads would vary the order
-        while True:
-            try:
-                if self._is_blocking or is_virtual:
-                    return work()
-                return await asyncio.get_running_loop().run_in_executor(_threads.get(), work)
-            except OSError as error:
-                pause_ms = max(policy.backoff.draw_ms(failures, policy.rng), 1)
-                failure = errors.Unavailable(f"the store {store.name} failed: {error}")
-            if not retries or policy.now_ms() + pause_ms >= by_ms:
-                raise failure
-            self._warn_of_retry(failure)
-            failures += 1
-            await self._transport.drive(pausing(pause_ms))
+    def _limits(self, by_ms: int | None) -> Limits:
+        return _PERSISTENT.get() or Limits(by_ms)
 
-    def _warn_of_retry(self, error: errors.TimeballError) -> None:
-        """Log a failure at once, but only one in an interval, however many transfers wait."""
-        now_ms = self._policy.now_ms()
-        if self._quiet_until_ms is None or now_ms >= self._quiet_until_ms:
-            self._quiet_until_ms = now_ms + _WARNING_INTERVAL_MS
-            log.warning("retrying the transfer of a large value: %s", error)
+    def _access(
+        self, store: Store, limits: Limits, health: StoreHealth | None = None
+    ) -> StoreAccess:
+        wait = wait_in_thread if self._is_blocking else wait_in_loop
+        in_loop = not self._is_blocking and self.surroundings.elsewhere is nullcontext
+        runner = Runner(self._policy, self._start_attempt, wait, self._pause, in_loop)
+        return StoreAccess(store, runner, health or self._store_health, limits)
+
+    def _start_attempt(self, attempt: Attempt[Any]) -> None:
+        if self.surroundings.elsewhere is nullcontext:
+            start_in_thread(attempt)
+        else:  # time is virtual, and threads would vary the order
+            attempt.run()
+
+    async def _pause(self, pause_ms: int) -> None:
+        await self._transport.drive(pausing(pause_ms))
+
+    @cached_property
+    def _store_health(self) -> StoreHealth:
+        return StoreHealth()
 
 
 def holds_values(item: object) -> bool:
@@ -286,17 +306,21 @@ def holds_values(item: object) -> bool:
 async def persistently(
     client: StoreCalls,
     transfer: Callable[[], Awaitable[T]],
-    check: Callable[[], object] = lambda: None,
+    check: Callable[[bool], object] = lambda _: None,
 ) -> T:
-    """Repeat a transfer until it succeeds or cannot. `check` raises to give up."""
+    """Repeat a transfer until it succeeds or cannot, however long it takes. See `Limits.check`."""
     failures = 0
     while True:
+        token = _PERSISTENT.set(Limits(check=check))
         try:
             return await transfer()
         except (errors.InvalidRequest, errors.StoredValueLost, *errors.ACCESS_ERRORS):
             raise
         except errors.TimeballError as error:
-            client._warn_of_retry(error)
+            client._store_health.warn(error, client._policy.now_ms())
+        finally:
+            with suppress(ValueError):  # it is closed by the garbage collector
+                _PERSISTENT.reset(token)
         await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
         failures += 1
-        check()
+        check(False)

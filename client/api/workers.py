@@ -57,10 +57,13 @@ class WorkerCalls(BaseClient):
         *,
         host: str = "",
         version: str = "",
+        store_problem: messages.StoreProblem | None = None,
         timeout_ms: Duration | None = None,
     ) -> messages.WorkerRegistered:
         """Add a worker's details to the list of workers. `Worker` does this every ten seconds."""
-        body = messages.WorkerDescription(queues=list(queues), host=host, version=version)
+        body = messages.WorkerDescription(
+            queues=list(queues), host=host, version=version, store_problem=store_problem
+        )
         path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)

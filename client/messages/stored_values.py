@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
-from timeball.client.messages.base import Answer, Request
+from timeball.client.messages.base import Answer, QueueName, Request
 
 MAX_STORED_BYTES: Final = 256 * 1024 * 1024
 """Maximum size of a value in an object store, encoded as MessagePack."""
@@ -88,3 +88,35 @@ class UnusedValues(Answer, frozen=True, kw_only=True):
     cluster: str
     now_ms: int
     """When the search ended."""
+
+
+class StoreUser(Request, frozen=True):
+    """A queue, and the app whose tasks a worker runs in it; "" for other handlers."""
+
+    queue: QueueName
+    app: Annotated[str, Meta(max_length=255)] = ""
+
+
+class StoreClaim(Request, frozen=True):
+    """A worker's store: its name, and the names of the objects in its folder `id`."""
+
+    store: Annotated[str, Meta(max_length=255)]
+    ids: Annotated[
+        list[Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]], Meta(min_length=1, max_length=16)
+    ]
+    users: Annotated[list[StoreUser], Meta(max_length=1_000)]
+
+
+class StoreUse(Answer, frozen=True):
+    """The store that an app's workers must use for a queue."""
+
+    queue: str
+    app: str
+    id: str
+    store: str
+
+
+class StoreUses(Answer, frozen=True):
+    """Stores that the cluster has recorded."""
+
+    uses: list[StoreUse]

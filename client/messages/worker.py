@@ -351,12 +351,20 @@ class ServedQueue(Request, frozen=True, kw_only=True):
     concurrency: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
 
 
-class WorkerDescription(Request, frozen=True, kw_only=True):
+class StoreProblem(Request, frozen=True):
+    """The name of an object store that a worker cannot use at present, and the error."""
+
+    store: Annotated[str, Meta(max_length=255)]
+    detail: Annotated[str, Meta(max_length=1_000)]
+
+
+class WorkerDescription(Request, frozen=True, kw_only=True, omit_defaults=True):
     """What a worker reports about itself. `version` is that of its Timeball client."""
 
     queues: Annotated[list[ServedQueue], Meta(min_length=1, max_length=MAX_SERVED_QUEUES)]
     host: Annotated[str, Meta(max_length=255)] = ""
     version: Annotated[str, Meta(max_length=64)] = ""
+    store_problem: StoreProblem | None = None
 
 
 class WorkerRegistered(Answer, frozen=True):

@@ -12,9 +12,10 @@ import msgspec
 
 from timeball.client import errors
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.messages import MAX_BODY_BYTES, RowResult
+from timeball.client.messages import MAX_BODY_BYTES, SMALL_VALUE_BYTES, RowResult
 from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
+from timeball.client.store.access import StoreUnavailable
 from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.outbox")
@@ -24,6 +25,7 @@ _REQUEST_BYTES = MAX_BODY_BYTES // 8
 _FINAL = (errors.InvalidRequest, errors.NotFound, errors.DuplicateJob)
 """After any other refusal, such as by a full queue, a row stays pending."""
 _MIN_PAUSE_S, _MAX_PAUSE_S = 0.25, 8.0
+_UPLOAD_BYTES_PER_MS, _MAX_SLOWNESS = 1_000, 64
 _MAX_PAUSED_QUEUES = 900
 """Each is a parameter of a statement."""
 
@@ -37,6 +39,10 @@ class Sender:
         self._seen_index = 0
         self._paused: dict[str, tuple[float, float]] = {}
         """The queues that take no jobs at present: until when, and for how long."""
+        self._held: set[str] = set()
+        """The queues of which a row of this round stays pending. No other may overtake it."""
+        self._slowness = 1
+        """Multiplies the time that an upload gets."""
         self.unreleased = 0
         """About how many rows this sender has sent since the last `release`."""
         self.lacks_permission = False
@@ -83,12 +89,12 @@ class Sender:
 
     def _send(self, rows: Sequence[NewRow], seen_index: int) -> None:
         """Send rows. If some make the cluster refuse the whole request, send the others apart."""
-        waiting: set[str] = set()  # no row may overtake a pending one of its queue
+        self._held.clear()
         for unsent in (parts := Parts(rows)):
-            part = [row for row in unsent if row.queue not in waiting]
+            part = [row for row in unsent if row.queue not in self._held]
             results = self._results(part, seen_index, parts) if part else None
             if results is not None and not self._record(part, results):
-                waiting.update(row.queue for row in part)
+                self._held.update(row.queue for row in part)
 
     def _results(
         self, rows: Sequence[NewRow], seen_index: int, parts: Parts[NewRow]
@@ -97,8 +103,20 @@ class Sender:
         encoded: list[Any] = [
             {"key": row.key, row.kind: msgspec.Raw(row.body) if row.body else None} for row in rows
         ]
+        large = [row for row in rows if len(row.body) > SMALL_VALUE_BYTES]
+        upload_ms = sum(len(row.body) for row in large) * self._slowness // _UPLOAD_BYTES_PER_MS
         try:
-            sent = self._client.send_outbox_rows(encoded, seen_index=seen_index)
+            sent = self._client.send_outbox_rows(
+                encoded,
+                seen_index=seen_index,
+                timeout_ms=self._client.stepped.timeout_ms + upload_ms,
+            )
+        except StoreUnavailable as error:
+            if not large:
+                raise
+            self._wait_for_store({row.queue for row in large}, error, upload_ms)
+            parts.send_next([row for row in rows if row.queue not in self._held])
+            return None
         except (errors.InvalidRequest, errors.PermissionDenied) as error:
             if isinstance(error, errors.PermissionDenied):
                 self.lacks_permission = True
@@ -109,7 +127,18 @@ class Sender:
                 return None
             return [RowResult("refused", problem=error.problem())] * len(rows)
         self._seen_index = sent.applied_index
+        self._slowness = 1 if large else self._slowness
         return sent.results
+
+    def _wait_for_store(self, queues: set[str], error: StoreUnavailable, upload_ms: int) -> None:
+        """Pause the queues that have a large row, so that the others get most of the time."""
+        if error.__cause__ is None:  # it has not failed, so it may only be slow
+            self._slowness = min(2 * self._slowness, _MAX_SLOWNESS)
+        pause_s = 2 * (self._client.stepped.timeout_ms + upload_ms) / 1_000
+        self._held |= queues
+        for queue in sorted(queues):
+            self._paused[queue] = (time.monotonic() + pause_s, _MAX_PAUSE_S)
+            log.warning("outbox rows for queue %r wait %g s: %s", queue, pause_s, error)
 
     def _record(self, rows: Sequence[NewRow], results: Sequence[RowResult]) -> bool:
         """Store the results, and return whether none of the rows stays pending."""

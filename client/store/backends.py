@@ -1,65 +1,80 @@
 """A directory and a bucket, which hold objects named `FOLDER/NAME`.
 
-All methods block, may be called in any thread, and raise OSError.
+Each method makes one attempt: it blocks, may be called in any thread, and raises OSError. `access`
+decides how long to wait, and what to repeat.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+import stat
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.store.bucket_options import BucketOptions, summary
 
 PARTIAL = ".partial"
 """Ends the name of a file that is still being written, or whose writer has died."""
-_REQUEST_TIMEOUT = timedelta(seconds=10)
-_TRANSFER_TIMEOUT = timedelta(minutes=5)
+PAGE_KEYS = 10_000
+_CHUNK_BYTES = 64 * 1024
+_READ_TIMEOUT = timedelta(seconds=30)
+_SHARED = stat.S_IWGRP | stat.S_IWOTH
 
 
 class Backend(Protocol):
     """Where the objects are."""
 
-    def put(self, key: str, data: memoryview) -> None:
-        """Write an object, which appears whole and is durable when this returns."""
+    def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:
+        """Write an object, which appears whole and is durable when this returns.
+
+        Nothing waits for it after `limit_s`. Return whether the store keeps deleted objects.
+        """
 
     def confirm(self, key: str) -> None:
         """Make an object durable that another process may have only just written."""
 
-    def get(self, key: str) -> memoryview:
-        """Read an object. Raises FileNotFoundError."""
+    def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
+        """Read an object. Raises FileNotFoundError, and what `on_progress` raises."""
 
-    def keys(self, folder: str = "") -> Iterator[str]:
-        """List the objects of a folder, or all. Those of one folder are consecutive."""
+    def keys(self, folder: str = "", after: str = "") -> list[str]:
+        """List the objects of a folder, or all, in order. Fewer than `PAGE_KEYS` are the last."""
 
     def delete(self, key: str) -> None:
         """Delete an object, if it exists."""
 
 
 class Directory:
-    """A directory that all clients and workers can reach."""
+    """A directory that all clients and workers can reach.
+
+    If several users may write to it, what it holds gets its permissions, whatever the umask.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
         with suppress(OSError):  # each use reports it
             root.mkdir(exist_ok=True)  # a missing parent may be a volume that is not mounted
 
-    def put(self, key: str, data: memoryview) -> None:
+    def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:  # noqa: ARG002
         path = self._root / key
         path.parent.mkdir(exist_ok=True)
+        _share(path.parent, root := self._root.stat())
         partial = path.with_name(path.name + PARTIAL)
         try:
             with partial.open("wb") as file:
+                _share(partial, root)
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
             partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
+        except OSError:
+            self.delete(key + PARTIAL)
+            raise
         self.confirm(key)
+        return False
 
     def confirm(self, key: str) -> None:
         for directory in ((self._root / key).parent, self._root):
@@ -69,19 +84,35 @@ class Directory:
             finally:
                 os.close(descriptor)
 
-    def get(self, key: str) -> memoryview:
-        return memoryview((self._root / key).read_bytes())
+    def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
+        with (self._root / key).open("rb", buffering=0) as file:
+            data, size = memoryview(bytearray(os.fstat(file.fileno()).st_size)), 0
+            while count := file.readinto(data[size : size + 16 * _CHUNK_BYTES]):
+                size += count
+                on_progress()
+        return data[:size]
 
-    def keys(self, folder: str = "") -> Iterator[str]:
+    def keys(self, folder: str = "", after: str = "") -> list[str]:
         if not self._root.parent.exists():
             raise OSError(f"the directory {self._root.parent} does not exist: mount or create it")
-        for each in [folder] if folder else os.listdir(self._root):
+        root, first = self._root.stat(), after.partition("/")[0]
+        found: list[str] = []
+        for each in [folder] if folder else sorted(os.listdir(self._root)):
+            if each < first or each == "lost+found":
+                continue
             try:
-                names = os.listdir(self._root / each) if each != "lost+found" else []
+                _share(self._root / each, root)  # an earlier release has used the umask
+                keys = sorted(f"{each}/{name}" for name in os.listdir(self._root / each))
             except (FileNotFoundError, NotADirectoryError):
                 os.scandir(self._root).close()  # without it the store is down, not empty
+            except PermissionError:
+                if folder:
+                    raise
             else:
-                yield from (f"{each}/{name}" for name in names)
+                found += [key for key in keys if each > first or key > after]
+            if len(found) >= PAGE_KEYS:
+                break
+        return found
 
     def delete(self, key: str) -> None:
         path = self._root / key
@@ -90,8 +121,21 @@ class Directory:
             path.parent.rmdir()
 
 
+def _share(path: Path, root: os.stat_result) -> None:
+    """Give a file or folder of this user the group and the permissions of a shared root."""
+    if not root.st_mode & _SHARED or (own := path.lstat()).st_uid != os.geteuid():
+        return
+    mode = root.st_mode & (0o2777 if stat.S_ISDIR(own.st_mode) else 0o666)
+    if own.st_gid != root.st_gid:
+        with suppress(OSError):  # the user is not in that group
+            os.chown(path, -1, root.st_gid, follow_symlinks=False)
+    if stat.S_IMODE(own.st_mode) != mode and not stat.S_ISLNK(own.st_mode):
+        with suppress(OSError):  # the file system has no permissions
+            path.chmod(mode)
+
+
 class Bucket:
-    """S3, Google Cloud Storage or Azure. `options` are those of obstore's configuration."""
+    """S3, Google Cloud Storage or Azure. Raises ValueError for an invalid setting."""
 
     _used_by = 0
     """The process that has started obstore's threads, which a fork does not copy."""
@@ -102,44 +146,44 @@ class Bucket:
         except ImportError:
             remedy = "run pip install '.[store]' in a clone of Timeball"
             raise ValueError(f"{url} requires the store extra: {remedy}") from None
-        self._obstore: Any = obstore
+        self._errors: Any = obstore.exceptions
         self._url = url
-        self._options = options
-        try:
-            self._requests = self._open(_REQUEST_TIMEOUT)
-            self._transfers = self._open(_TRANSFER_TIMEOUT)
-        except obstore.exceptions.BaseError as error:
-            raise ValueError(_summary(error)) from None
+        self._options = BucketOptions(url, options)
+        self._reader = self._options.open(timeout=timedelta(days=1), read_timeout=_READ_TIMEOUT)
+        self._writers: dict[int, Any] = {}
+        """By their timeouts in seconds. That is the only way to end a request."""
 
-    def _open(self, timeout: timedelta) -> Any:
-        variables = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        is_plain = self._options.get("endpoint", variables).startswith("http://")
-        return self._obstore.store.from_url(
-            self._url,
-            config=dict(self._options),
-            client_options={"timeout": timeout, "allow_http": is_plain},
-            retry_config={"max_retries": 0},  # the callers retry
-        )
-
-    def put(self, key: str, data: memoryview) -> None:
-        with self._translating_errors():  # an interrupted multipart upload would leave its parts
-            self._transfers.put(key, data, use_multipart=False)
+    def put(self, key: str, data: memoryview, limit_s: float = 60) -> bool:
+        timeout_s = 1 << int(limit_s).bit_length()
+        with self._translating_errors():
+            if timeout_s not in self._writers:
+                self._writers[timeout_s] = self._options.open(timeout=timedelta(seconds=timeout_s))
+            # An interrupted multipart upload would leave its parts.
+            written = self._writers[timeout_s].put(key, data, use_multipart=False)
+        # Google numbers every object, whether or not the bucket keeps versions.
+        return written["version"] not in (None, "null") and not self._url.startswith("gs:")
 
     def confirm(self, key: str) -> None:
         """An object that is listed is durable."""
 
-    def get(self, key: str) -> memoryview:
+    def get(self, key: str, on_progress: Callable[[], None]) -> memoryview:
         with self._translating_errors():
-            return memoryview(self._transfers.get(key).bytes())
+            response, size = self._reader.get(key), 0
+            data = memoryview(bytearray(response.meta["size"]))
+            for chunk in response.stream(min_chunk_size=1):
+                data[size : size + len(chunk)] = memoryview(chunk).cast("B")
+                size += len(chunk)
+                on_progress()
+        return data[:size]
 
-    def keys(self, folder: str = "") -> Iterator[str]:
+    def keys(self, folder: str = "", after: str = "") -> list[str]:
         with self._translating_errors():
-            for page in self._requests.list(folder or None, chunk_size=1_000):
-                yield from (each["path"] for each in page)
+            pages = self._reader.list(folder or None, offset=after or None, chunk_size=PAGE_KEYS)
+            return sorted(each["path"] for each in next(pages, ()))
 
     def delete(self, key: str) -> None:
         with suppress(FileNotFoundError), self._translating_errors():
-            self._requests.delete(key)
+            self._reader.delete(key)
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
@@ -151,9 +195,9 @@ class Bucket:
             )
         try:
             yield
-        except self._obstore.exceptions.BaseError as error:
-            raise OSError(_summary(error)) from None
-
-
-def _summary(error: Exception) -> str:
-    return " ".join(str(error).partition("\n\nDebug source")[0].split())[:500]
+        except (self._errors.PermissionDeniedError, self._errors.UnauthenticatedError) as error:
+            raise PermissionError(summary(error)) from None
+        except (OSError, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)
+            raise OSError(summary(error)) from None

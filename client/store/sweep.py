@@ -3,15 +3,16 @@
     uploaded ──keep──▶ expired ──found unused──▶ noted ──keep, and still unused──▶ deleted
                           ▲───────found in use─────┘
 
-An expired copy is deleted at once if the cluster has a later copy of the same value.
+`keep` is the longest of the uploaders' and the sweeper's. An expired copy is deleted at once if the
+cluster has a later copy of the same value, which is kept at least as long.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from itertools import groupby, islice
+from itertools import groupby
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,9 +22,17 @@ from timeball.client.messages import (
     StoreInfo,
     UnusedValues,
 )
-from timeball.client.store.objects import UNUSED, Entry, Store, entry_of
+from timeball.client.store.access import Limits, StoreAccess, StoreUnavailable
+from timeball.client.store.backends import PAGE_KEYS
+from timeball.client.store.copies import EMPTY, PROBES, UNUSED, Entry, entry_of
 
-_EMPTY = memoryview(b"")
+_NOTE_MS = 5_000
+_MAX_FAILED_NOTES = 3
+"""After this many in a row, a pass writes no more."""
+_VERSIONS = (
+    "the bucket keeps versions, so a deletion frees no space: give it a lifecycle rule that "
+    "expires noncurrent versions and delete markers, but no current objects"
+)
 
 
 class StoreCleaned(msgspec.Struct):
@@ -37,80 +46,156 @@ class StoreCleaned(msgspec.Struct):
     deleted: int = 0
     other_clusters: Counter[str] = msgspec.field(default_factory=Counter)
     """The values of other clusters, which are left alone, by cluster id."""
+    warnings: list[str] = []
+    """What keeps the space from coming back, and what to do about it."""
+
+
+class _Value(NamedTuple):
+    """An expired value. `copies` ends with the latest, to which the notes belong."""
+
+    copies: list[Entry]
+    notes: list[Entry]
+
+    @property
+    def prefix(self) -> str:
+        return self.copies[-1].hash[: 2 * STORED_PREFIX_BYTES]
 
 
 class Sweep:
-    """One pass over a store. Its methods block. Any number of passes may run at once."""
+    """One pass over a store. Any number of passes may run at once.
 
-    def __init__(self, store: Store, info: StoreInfo) -> None:
+    `unwritten` has the times of the notes that the store has refused, by the keys of their copies.
+    Passes that share it free the space of a store that is full.
+    """
+
+    def __init__(self, access: StoreAccess, info: StoreInfo, unwritten: dict[str, int]) -> None:
         self.result = StoreCleaned(info.cluster)
-        self._store = store
-        self._backend = store.backend
+        self._access = access
         self._info = info
-        self._values = self._expired_values()
-        self._batch: list[tuple[Entry, list[Entry]]] = []
+        self._unwritten = unwritten
+        self._earlier = unwritten.copy()
+        self._own: set[str] = set()
+        self._after: str | None = ""
+        """The last key that was listed; None at the end."""
+        self._listed: list[Entry] = []
+        self._expired: list[_Value] = []
+        self._failed_notes = 0
+        self._warnings: dict[str, str] = {}
 
-    def adopt(self, cluster: str) -> None:
+    async def adopt(self, cluster: str) -> None:
         """Treat the objects of a cluster that no longer exists as this one's, from now on."""
-        self._backend.put(f"adopted-{self._info.cluster}/{cluster}", _EMPTY)
+        await self._access.put(lambda: f"adopted-{self._info.cluster}/{cluster}", EMPTY)
 
-    def take_turn(self, interval_ms: int) -> bool:
+    async def take_turn(self, interval_ms: int) -> bool:
         """Return False if another worker has begun a pass in this interval. It only saves work."""
         folder = f"swept-{self._info.cluster}"
-        key, earlier = f"{folder}/{self._info.now_ms // interval_ms}", [*self._backend.keys(folder)]
-        if key in earlier:
-            return False
-        self._backend.put(key, _EMPTY)
-        for each in earlier:
-            self._backend.delete(each)
-        return True
+        key, earlier = (
+            f"{folder}/{self._info.now_ms // interval_ms}",
+            await self._access.keys(folder),
+        )
+        if key not in earlier and await self._write_note(key):
+            for each in earlier:
+                await self._delete(each)
+        return key not in earlier or bool(self._unwritten)
 
-    def next_prefixes(self) -> list[str]:
+    async def next_prefixes(self) -> list[str]:
         """Return the next values to ask the cluster about; none at the end."""
-        self._batch = list(islice(self._values, MAX_STORED_PREFIXES))
-        return [_prefix(copy) for copy, _ in self._batch]
+        if not self._own:
+            adopted = await self._access.keys(f"adopted-{self._info.cluster}")
+            self._own = {self._info.cluster, *(key.rpartition("/")[2] for key in adopted)}
+        while self._after is not None and len(self._expired) < MAX_STORED_PREFIXES:
+            keys = await self._access.keys(after=self._after)
+            self._after = keys[-1] if len(keys) >= PAGE_KEYS else None
+            self._listed += filter(None, map(entry_of, keys))
+            groups = [list(group) for _, group in groupby(self._listed, attrgetter("hash"))]
+            self._listed = groups.pop() if groups and self._after is not None else []
+            for entries in groups:
+                await self._examine(entries)
+        if not self._expired:
+            for key in self._earlier:  # their copies are gone, or have later ones
+                self._unwritten.pop(key, None)
+        return [value.prefix for value in self._expired[:MAX_STORED_PREFIXES]]
 
-    def apply(self, found: UnusedValues) -> None:
+    async def apply(self, found: UnusedValues) -> None:
         """Act on the cluster's response to `next_prefixes`."""
         unused = set(found.prefixes) if found.cluster == self._info.cluster else set()
-        for copy, notes in self._batch:
-            if _prefix(copy) not in unused:
+        batch = self._expired[:MAX_STORED_PREFIXES]
+        del self._expired[:MAX_STORED_PREFIXES]
+        for value in batch:
+            key, times_ms = value.copies[-1].key, [note.unused_ms or 0 for note in value.notes]
+            self._earlier.pop(key, None)
+            if (unwritten_ms := self._unwritten.pop(key, None)) is not None:
+                times_ms.append(unwritten_ms)
+            keep_ms = max(self._access.store.keep_ms, *(copy.keep_ms for copy in value.copies))
+            if value.prefix not in unused:
                 self.result.kept += 1
-                self._delete(notes)
-            elif notes and all(self._is_old(note) for note in notes):
-                self.result.deleted += 1
-                self._delete([copy, *notes])
+                await self._delete_all(value.notes)
+            elif times_ms and max(times_ms) + keep_ms <= self._info.now_ms:
+                self.result.deleted += await self._delete_all([*value.copies, *value.notes])
             else:
                 self.result.unused += 1
-                if not notes:
-                    self._backend.put(f"{copy.key}{UNUSED}{found.now_ms}", _EMPTY)
+                since_ms = max(times_ms, default=found.now_ms)
+                if not (value.notes or await self._write_note(f"{key}{UNUSED}{since_ms}")):
+                    self._unwritten[key] = since_ms
 
-    def _is_old(self, note: Entry) -> bool:
-        return (note.unused_ms or 0) + self._store.keep_ms <= self._info.now_ms
+    async def _examine(self, entries: list[Entry]) -> None:
+        """Delete what is obsolete among the objects of one value, and note if it has expired."""
+        own, now_ms = self._own | {PROBES}, self._info.now_ms
+        self.result.other_clusters.update({entry.cluster for entry in entries} - own)
+        entries = [entry for entry in entries if entry.cluster in own]
+        copies = [x for x in entries if x.key == x.copy and x.cluster != PROBES]
+        kept: list[Entry] = []
+        for copy in sorted(copies, key=attrgetter("until_ms", "key"), reverse=True):
+            if not kept or copy.keep_ms > kept[0].keep_ms:
+                kept.insert(0, copy)
+        notes = [x for x in entries if kept and x.copy == kept[-1].key and x.unused_ms is not None]
+        notes = [note for note in notes if not note.is_partial]
+        obsolete = [x for x in entries if x not in kept and x not in notes]
+        await self._delete_all([entry for entry in obsolete if entry.until_ms <= now_ms])
+        if kept and kept[-1].until_ms <= now_ms:
+            self._expired.append(_Value(kept, notes))
+        elif kept:
+            self.result.kept += 1
 
-    def _expired_values(self) -> Iterator[tuple[Entry, list[Entry]]]:
-        """Yield the latest copy of each value with its notes, if it has expired."""
-        cluster, now_ms = self._info.cluster, self._info.now_ms
-        adopted = self._backend.keys(f"adopted-{cluster}")
-        own = {cluster, *(key.rpartition("/")[2] for key in adopted)}
-        listed = filter(None, map(entry_of, self._backend.keys()))
-        for _, group in groupby(listed, attrgetter("hash")):
-            entries = list(group)
-            self.result.other_clusters.update({entry.cluster for entry in entries} - own)
-            entries = [entry for entry in entries if entry.cluster in own]
-            copies = [entry for entry in entries if entry.key == entry.copy]
-            latest = max(copies, key=attrgetter("until_ms", "key"), default=None)
-            needed = [x for x in entries if latest and x.copy == latest.key and not x.is_partial]
-            self._delete([x for x in entries if x not in needed and x.until_ms <= now_ms])
-            if latest is not None and latest.until_ms <= now_ms:
-                yield latest, [entry for entry in needed if entry is not latest]
-            elif latest is not None:
-                self.result.kept += 1
+    async def _write_note(self, key: str) -> bool:
+        """Return whether the store has accepted an empty object."""
+        if self._failed_notes >= _MAX_FAILED_NOTES:
+            return False
+        access = self._access.with_limits(Limits(each_ms=_NOTE_MS, retries_refusals=False))
+        try:
+            if await access.put(lambda: key, EMPTY):
+                self._warn("versions", _VERSIONS)
+        except StoreUnavailable as error:
+            self._failed_notes += 1
+            remedy = (
+                "unused values cannot be marked, so only a worker that keeps running for the "
+                "store's `keep` deletes them; to let any pass do so, allow a few more objects"
+            )
+            self._warn("notes", f"{remedy}: {error.detail}")
+            return False
+        self._failed_notes = 0
+        return True
 
-    def _delete(self, entries: list[Entry]) -> None:
+    async def _delete_all(self, entries: list[Entry]) -> bool:
         for entry in entries:
-            self._backend.delete(entry.key)
+            if not await self._delete(entry.key):
+                return False
+        return True
 
+    async def _delete(self, key: str) -> bool:
+        """Return False if the store refuses it, which does not end the pass."""
+        try:
+            await self._access.delete(key)
+        except StoreUnavailable as error:
+            if not isinstance(error.__cause__, PermissionError):
+                raise
+            remedy = (
+                "some objects are left: allow this user to delete them, or clean as their owner"
+            )
+            self._warn("deletions", f"{remedy}: {error.detail}")
+            return False
+        return True
 
-def _prefix(copy: Entry) -> str:
-    return copy.hash[: 2 * STORED_PREFIX_BYTES]
+    def _warn(self, kind: str, text: str) -> None:
+        self._warnings.setdefault(kind, text)
+        self.result.warnings = list(self._warnings.values())

@@ -44,8 +44,8 @@ class Lease:
 
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
-        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "has_references",
-        "left_ms", "limit_ms", "pauses", "progress_due_ms", "queue", "reserved", "slot_taken_s",
+        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "left_ms",
+        "limit_ms", "needs_store", "pauses", "progress_due_ms", "queue", "reserved", "slot_taken_s",
         "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
     )  # fmt: skip
 
@@ -55,8 +55,8 @@ class Lease:
         self.delivery = delivery
         self.queue = queue
         self.context = ExecutionContext(delivery)
-        self.has_references = has_references(delivery)
-        """Whether its values must be loaded from the object store before its handler starts."""
+        self.needs_store = has_references(delivery)
+        """Whether its handler starts only if the object store works, as a rule to load values."""
         self.stored_bytes = 0
         """The size of its values in the object store, as far as the worker has met them."""
         self.reserved = reserved
@@ -96,7 +96,7 @@ class Lease:
 
     def runs_in_loop(self) -> bool:
         """Whether it needs a task, for its handler, for middleware or to load its values."""
-        return self.handler is None or self.handler.run_in == "loop" or self.has_references
+        return self.handler is None or self.handler.run_in == "loop" or self.needs_store
 
     def start_timeout(self, now_ms: int) -> None:
         """Count `timeout_ms` from now."""

@@ -7,6 +7,7 @@ rejects these requests. They also show the health endpoint whether the cluster c
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import importlib.metadata
 import logging
@@ -22,7 +23,8 @@ from timeball.client.errors import (
     NotFound,
     TimeballError,
 )
-from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue
+from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue, StoreProblem
+from timeball.client.older_servers import NewerField
 
 log = logging.getLogger("timeball.worker")
 
@@ -45,20 +47,36 @@ class Registration:
         self._queues = queues[:MAX_SERVED_QUEUES]
         self._host, self._version = socket.gethostname(), _client_version()
         self._listed = False
+        self._store_problem: StoreProblem | None = None
+        self._store_field = NewerField("store_problem")
+        self._changed = asyncio.Event()
+
+    def report_store(self, problem: StoreProblem | None) -> None:
+        """Describe the worker again, because its store has begun or ceased to fail."""
+        self._store_problem = problem
+        self._changed.set()
 
     async def run(self) -> None:
         """Describe the worker until cancelled."""
         limit: dict[str, Any] = {"timeout_ms": self.timeout_ms} if self.timeout_ms else {}
         while True:
+            self._changed.clear()
+            options, now_ms = limit.copy(), self._client._policy.now_ms()
+            if self._store_problem is not None and not self._store_field.is_omitted(now_ms):
+                options["store_problem"] = self._store_problem
             try:
                 await self._client.describe_worker(
-                    self._name, self._queues, host=self._host, version=self._version, **limit
+                    self._name, self._queues, host=self._host, version=self._version, **options
                 )
                 self._listed, self.problem = True, ""
             except TimeballError as error:
+                if self._store_field.rejected_by(error, now_ms):
+                    continue
                 self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)
-            await asyncio.sleep(self.interval_ms / 1_000)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self.interval_ms / 1_000):
+                    await self._changed.wait()
 
     async def sign_off(self) -> None:
         """Remove the worker from the list. If that fails, its entry expires."""

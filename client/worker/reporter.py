@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.api.stored_values import holds_values, persistently
+from timeball.client.api.stored_values import holds_values
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.context import NonRetryable, masker_of
@@ -42,6 +42,7 @@ from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.shared import Shared
+from timeball.client.worker.transfers import Transfers
 
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")
@@ -160,8 +161,13 @@ class Reporter:
     """
 
     def __init__(
-        self, shared: Shared, notifier: FailureNotifier, started: Callable[[Lease, bool], None]
+        self,
+        shared: Shared,
+        notifier: FailureNotifier,
+        started: Callable[[Lease, bool], None],
+        transfers: Transfers,
     ) -> None:
+        self._transfers = transfers
         self.notifier = notifier
         self._shared = shared
         self._keeper = shared.keeper
@@ -203,7 +209,7 @@ class Reporter:
     @property
     def allows_claims(self) -> bool:
         """False while too much is unacknowledged, or a claim could overtake released work."""
-        if len(self._large_results) >= MAX_LARGE_RESULTS:
+        if len(self._large_results) >= MAX_LARGE_RESULTS and not self._transfers.are_waiting:
             return False
         outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
         return outcomes < MAX_UNACKNOWLEDGED and not self._releases
@@ -211,6 +217,14 @@ class Reporter:
     @property
     def commit_latency_s(self) -> float:
         return self._successes.latency_s
+
+    def hold_back(self, leases: list[Lease]) -> None:
+        """While too many results wait for the store, let it delay the jobs of their tasks only."""
+        if len(self._large_results) >= MAX_LARGE_RESULTS and self._transfers.are_waiting:
+            waiting = {(lease.queue, lease.delivery.task) for lease in self._large_results}
+            for lease in leases:
+                if (lease.queue, lease.delivery.task) in waiting:
+                    self._transfers.hold_back(lease)
 
     def call_when_acknowledged(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the next batch is acknowledged."""
@@ -245,13 +259,10 @@ class Reporter:
         settled: Callable[[list[Lease], Responses], None],
     ) -> None:
         """Queue a report once its values are in the store, so that an outage delays no other."""
-        client = self._shared.client
 
         async def upload() -> None:
             try:
-                with self._keeper.timeout_paused(lease):
-                    stored = await persistently(client, partial(client._with_stored, report))
-                queue.put(lease, stored)
+                queue.put(lease, await self._transfers.upload(lease, report))
             except TimeballError as error:
                 settled([lease], error)
 

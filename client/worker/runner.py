@@ -29,7 +29,7 @@ from timeball.client.worker.slots import (
     Slots,
     needs_committed_start,
 )
-from timeball.client.worker.transfers import load_values
+from timeball.client.worker.transfers import Transfers
 
 
 class HandlerRunner:
@@ -46,10 +46,11 @@ class HandlerRunner:
         middleware: Sequence[HandlerMiddleware],
         outside_loop: Callable[[], AbstractContextManager[None]],
         environment: SlotEnvironment,
+        transfers: Transfers,
     ) -> None:
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
         self._route = route
-        self._keeper = environment.keeper
+        self._transfers = transfers
         self._reporter = environment.reporter
         self._outside_loop = outside_loop
         self._loop = asyncio.get_running_loop()
@@ -96,8 +97,8 @@ class HandlerRunner:
             try:
                 slots.begin(lease)
                 shared.enter(lease)
-                if lease.has_references:
-                    await load_values(self._keeper, lease)
+                if lease.needs_store:
+                    await self._transfers.load_values(lease)
                 if chosen is not None and chosen.run_in == "loop":
                     result = await chosen.function(context)
                 else:
@@ -184,7 +185,7 @@ class HandlerRunner:
                 outcome = _caught(error, lease.context)
             if lease.context.durable is not None:
                 outcome = lease.context.durable.end(outcome)
-            successor = slots.take_successor(slots.end(lease))
+            successor = slots.take_successor(slots.end(lease), lease)
             if successor is None or needs_committed_start(successor) or successor.runs_in_loop():
                 break
             self._mailbox.put(slots.leave, lease, outcome)

@@ -19,7 +19,7 @@ from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
-from timeball.client.messages import Instruction, ServedQueue
+from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer
@@ -34,7 +34,8 @@ from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import QueueOptions, Shared, WorkerOptions
 from timeball.client.worker.signals import is_caused_by_signal
 from timeball.client.worker.slots import SlotEnvironment
-from timeball.client.worker.transfers import Cleaner, write_checkpoint
+from timeball.client.worker.store_watch import StoreWatch
+from timeball.client.worker.transfers import Transfers
 from timeball.client.worker.watchdog import Watchdog
 
 log = logging.getLogger("timeball.worker")
@@ -78,7 +79,9 @@ class Session:
         )
         self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
         self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
-        write = partial(write_checkpoint, client, keeper, self._checkpoints.write)
+        self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
+        transfers = Transfers(client, keeper, self._store)
+        write = partial(transfers.write_checkpoint, self._checkpoints.write)
         target = ProxyTarget(client, write, self._is_handing_over)
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
@@ -96,7 +99,7 @@ class Session:
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
-        self._reporter = reporter = Reporter(shared, self._notifier, self._start_settled)
+        self._reporter = reporter = Reporter(shared, self._notifier, self._start_settled, transfers)
         self.interruptions = interruptions = Interruptions(shared, reporter)
         keeper.on_interrupt, interruptions.on_change = interruptions.begin, self._changed.set
         self._admission = Admission(shared, reporter, interruptions)
@@ -111,8 +114,9 @@ class Session:
         for queue, served in queues.items():
             route, outside = observed(served.route), client.surroundings.elsewhere
             runner = HandlerRunner(
-                queue, route, served.concurrency, options.middleware, outside, running
+                queue, route, served.concurrency, options.middleware, outside, running, transfers
             )
+            transfers.slots[queue] = runner.slots
             self._runners.append(runner)
             self.fetchers[queue] = fetcher = Fetcher(
                 queue, runner.slots, shared, reporter, self._admission, self._instructed
@@ -122,8 +126,8 @@ class Session:
             ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
             for queue, served in queues.items()
         ]
-        self._cleaner = Cleaner(client)
         self.registration = Registration(client, self._name, described)
+        self._store.on_change = self._store_changed
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
 
@@ -219,10 +223,10 @@ class Session:
         services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
-        services.append(self.loop.create_task(self._declarer.run_queues(self._start_claiming)))
+        services.append(self.loop.create_task(self._begin_claims()))
         services.append(self.loop.create_task(self._keeper.watch_cancellations(self._name)))
         services.append(self.loop.create_task(self._checkpoints.run()))
-        services.append(self.loop.create_task(self._cleaner.run()))
+        services.append(self.loop.create_task(self._store.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(self._shared, self._reporter, self.interruptions, fetchers)
@@ -247,6 +251,15 @@ class Session:
         await self.registration.sign_off()
         if self.error is not None:
             raise self.error
+
+    async def _begin_claims(self) -> None:
+        await self._store.started()
+        await self._declarer.run_queues(self._start_claiming)
+
+    def _store_changed(self) -> None:
+        self.registration.report_store(self._store.problem)
+        if self._reporter.uploads:  # they may have stopped the claims
+            self._start_claiming()
 
     def _start_claiming(self) -> None:
         for fetcher in self.fetchers.values():
@@ -297,3 +310,9 @@ class Session:
                 async with asyncio.timeout(None if by_ms() == NEVER_MS else left_ms / 1_000):
                     await self._changed.wait()
         return True
+
+
+def _store_users(queues: Mapping[str, QueueOptions], declarer: Declarer) -> list[StoreUser]:
+    users = {(task.queue, task.app.name[:255] if task.app else "") for task in declarer.tasks}
+    users |= {(queue, "") for queue in queues.keys() - {queue for queue, _ in users}}
+    return [StoreUser(*user) for user in sorted(users)]

@@ -151,6 +151,10 @@ class Slots:
         self._clock: Final = clock_of(self._loop)
         self._variables: Final = contextvars.copy_context()
         self._awaiting_start: Final[set[Lease]] = set()
+        self._aside: Final[set[Lease]] = set()
+        """Running leases that have given up their slots."""
+        self._rejoining: Final[dict[Lease, asyncio.Future[None]]] = {}
+        """Those that wait for one again. They count as `busy`, so that no other gets it first."""
         self._sharing = False
         """Whether the latest handler has ended soon enough to leave its task to another."""
         self._fill_deferred = False
@@ -197,6 +201,24 @@ class Slots:
                 lease.context.lose("the cluster did not accept its start")
             self._launch(lease)
 
+    def step_aside(self, lease: Lease) -> None:
+        """Free the slot of a handler that only waits. It may end without `rejoin`."""
+        if lease in self.running and lease not in self._aside:
+            self._aside.add(lease)
+            self._pass_slot_on(lease)
+
+    def rejoin(self, lease: Lease) -> asyncio.Future[None]:
+        """Undo `step_aside`. The future is done when the lease has a slot again."""
+        seated = self._rejoining.get(lease) or self._loop.create_future()
+        if lease in self._aside:
+            self._aside.remove(lease)
+            self.busy += 1
+            if self.busy > self.concurrency:
+                self._rejoining[lease] = seated
+        if lease not in self._rejoining:
+            seated.set_result(None)
+        return asyncio.shield(seated)
+
     # --- called by the runner ----------------------------------------------------------------
 
     def begin(self, lease: Lease) -> None:
@@ -237,7 +259,7 @@ class Slots:
         self._sharing = now_s - lease.began_s < SHARED_S
         successor = None
         if self.buffer and not self.starting_tasks and shared.is_reusable(lease, outcome, now_s):
-            successor = self.take_successor(now_s)
+            successor = self.take_successor(now_s, lease)
         if successor is None:
             self.finish(lease, outcome)
             return None
@@ -247,8 +269,10 @@ class Slots:
             return None
         return successor
 
-    def take_successor(self, now_s: float) -> Lease | None:
+    def take_successor(self, now_s: float, ended: Lease | None = None) -> Lease | None:
         """Put the next lease into the slot of a handler that has ended; from any thread."""
+        if self._rejoining or (self._aside and ended in self._aside):
+            return None
         lease = self._pop()
         if lease is not None:
             lease.slot_taken_s = now_s
@@ -300,7 +324,17 @@ class Slots:
 
     def _free(self, lease: Lease) -> None:
         self.running.pop(lease, None)
+        if self._aside and lease in self._aside:
+            self._aside.remove(lease)
+            self.on_capacity()
+        else:
+            self._pass_slot_on(lease)
+
+    def _pass_slot_on(self, lease: Lease) -> None:
         self.busy -= 1
+        if self._rejoining:  # if this lease is among them, it has no slot to pass on
+            first = lease if lease in self._rejoining else next(iter(self._rejoining))
+            self._rejoining.pop(first).set_result(None)
         self._fill()
         self.on_capacity()
 

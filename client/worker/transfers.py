@@ -1,74 +1,178 @@
-"""A worker's use of the object store: it loads deliveries, stores outcomes and cleans up.
+"""A worker's transfers to and from the object store: it loads deliveries, and stores outcomes.
 
-An outage of the store or of the cluster is waited out, while heartbeats keep the leases. The time
-of a transfer does not count towards an attempt's timeout, so an outage uses up no attempts.
+An outage of the store holds up only the jobs that need it, and uses up no attempts. A job that has
+not started is postponed. One that has keeps its lease and waits, without its slot and its timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
-from timeball.client.errors import TimeballError, TooLarge
-from timeball.client.handlers.context import ExecutionCancelled, NonRetryable, post
+from timeball.client.errors import TooLarge
+from timeball.client.handlers.context import ExecutionCancelled, NonRetryable
+from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.limits.soft_timeouts import soft_timeout_deferred
 from timeball.client.messages import (
     MAX_LOADED_BYTES,
     CheckpointResult,
     CheckpointWrite,
     Delivery,
+    Request,
     is_reference,
     stored_size,
 )
 from timeball.client.sensitive import arguments_in
-from timeball.client.store.objects import Store, configured_store
 from timeball.client.store.references import places_in
-from timeball.client.store.sweep import Sweep
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
+from timeball.client.worker.store_watch import StoreWatch
 from timeball.client.workflows.steps import INPUTS
 
-log = logging.getLogger("timeball.worker")
-
 T = TypeVar("T")
+Item = TypeVar("Item", bound=Request)
 
-_SWEEPS_PER_KEEP = 4
-_FIRST_SWEEP_S = 60
-
-
-async def load_values(keeper: LeaseKeeper, lease: Lease) -> None:
-    """Replace the references in a lease's delivery with their values."""
-    context, delivery = lease.context, lease.delivery
-    values = [delivery.payload, *(at[key] for at, key in places_in(delivery.payload))]
-    if delivery.durable is not None:
-        values += [each.value for each in delivery.durable.checkpoints]
-    if delivery.step is not None and _takes_outputs(delivery.payload):
-        if (parents := delivery.step.parents) is None:  # too many to be delivered
-            parents = [each async for each in context.client._parents(context.execution_id)]
-            delivery = replace(delivery, step=replace(delivery.step, parents=parents))
-        values += [each.result for each in parents]
-    try:
-        _count(lease, sum(map(stored_size, values)))
-    except TooLarge as error:
-        raise NonRetryable(error.detail) from None
-    with keeper.timeout_paused(lease):
-        context.delivery = await loaded(context.client, delivery)
-    context.notes.clear()  # a warning has created a masker, which does not know the values
+_MIN_DELAY_MS, _MAX_DELAY_MS = 2_000, 60_000
+"""A job is postponed by a quarter of the outage so far, within these bounds."""
+_HELD_BACK = "held back for the store"
 
 
-async def loaded(client: Client, delivery: Delivery) -> Delivery:
+class Seats(Protocol):
+    """The slots of a queue."""
+
+    def step_aside(self, lease: Lease) -> None:
+        """Free the slot of a handler that only waits."""
+
+    def rejoin(self, lease: Lease) -> asyncio.Future[None]:
+        """Take a slot again."""
+
+
+class Transfers:
+    """The transfers of one worker. `slots` has those of each queue."""
+
+    def __init__(self, client: Client, keeper: LeaseKeeper, watch: StoreWatch) -> None:
+        self.slots: dict[str, Seats] = {}
+        self._client = client
+        self._keeper = keeper
+        self._watch = watch
+
+    @property
+    def are_waiting(self) -> bool:
+        """Whether uploads wait for the end of an outage."""
+        return self._watch.writes_fail
+
+    def hold_back(self, lease: Lease) -> None:
+        """Have a lease that has not started postponed, because it would add to those that wait."""
+        lease.needs_store = lease.context.notes[_HELD_BACK] = True
+
+    async def load_values(self, lease: Lease) -> None:
+        """Replace the references in a lease's delivery with their values, or postpone it."""
+        context, delivery = lease.context, lease.delivery
+
+        def check(is_outage: bool) -> None:
+            if is_outage:
+                self._warn(lease)
+                if not context.cleaning_up:
+                    raise Snooze(self._delay())
+                self.slots[lease.queue].step_aside(lease)
+
+        check(self._watch.reads_fail or _HELD_BACK in context.notes)
+        values = [delivery.payload, *(at[key] for at, key in places_in(delivery.payload))]
+        if delivery.durable is not None:
+            values += [each.value for each in delivery.durable.checkpoints]
+        if delivery.step is not None and _takes_outputs(delivery.payload):
+            if (parents := delivery.step.parents) is None:  # too many to be delivered
+                parents = [each async for each in context.client._parents(context.execution_id)]
+                delivery = replace(delivery, step=replace(delivery.step, parents=parents))
+            values += [each.result for each in parents]
+        try:
+            _count(lease, sum(map(stored_size, values)))
+        except TooLarge as error:
+            raise NonRetryable(error.detail) from None
+        with self._keeper.timeout_paused(lease):
+            context.delivery = await loaded(self._client, delivery, check)
+            await self.slots[lease.queue].rejoin(lease)
+        context.notes.clear()  # a warning has created a masker, which does not know the values
+
+    async def upload(self, lease: Lease, report: Item) -> Item:
+        """Return a report with references in place of its large values."""
+
+        def check(is_outage: bool) -> None:
+            if is_outage:
+                self._warn(lease)
+
+        with self._keeper.timeout_paused(lease):
+            return await persistently(self._client, partial(self._with_stored, report), check)
+
+    async def write_checkpoint(
+        self, write: Callable[[CheckpointWrite], Awaitable[CheckpointResult]], item: CheckpointWrite
+    ) -> CheckpointResult:
+        """Call `write` with a reference in place of a large value, and load any that it returns."""
+        keeper = self._keeper
+
+        def held() -> Lease:
+            if not keeper.is_held(item.token):
+                raise ExecutionCancelled("the handler was interrupted")
+            return keeper.leases[item.token]
+
+        async def transfer(method: Callable[[T], Awaitable[T]], message: T) -> T:
+            lease, is_aside = held(), False
+
+            def check(is_outage: bool) -> None:
+                nonlocal is_aside
+                if held() and is_outage:
+                    is_aside = True
+                    self._warn(lease)
+                    self.slots[lease.queue].step_aside(lease)
+
+            with keeper.timeout_paused(lease):
+                result = await persistently(self._client, partial(method, message), check)
+                if is_aside:
+                    await self.slots[lease.queue].rejoin(lease)
+                return result
+
+        if holds_values(item):
+            with soft_timeout_deferred(held().context):  # or a finished value would be lost
+                item = await transfer(self._with_stored, item)
+                if isinstance(item.value, msgspec.Raw):
+                    _count(held(), stored_size(msgspec.msgpack.decode(item.value)))
+                result = await write(item)
+        else:
+            result = await write(item)
+        if result.checkpoint is None or not is_reference(result.checkpoint.value):
+            return result
+        _count(held(), stored_size(result.checkpoint.value))
+        return await transfer(self._client._load_checkpoint, result)
+
+    async def _with_stored(self, item: Item) -> Item:
+        await self._watch.verify()
+        return await self._client._with_stored(item)
+
+    def _warn(self, lease: Lease) -> None:
+        lease.context.warn(f"delayed by an outage of the object store {self._watch.name}")
+
+    def _delay(self) -> timedelta:
+        since_ms = self._watch.failing_since_ms
+        outage_ms = self._client._policy.now_ms() - since_ms if since_ms else 0
+        delay_ms = min(max(outage_ms // 4, _MIN_DELAY_MS), _MAX_DELAY_MS)
+        return timedelta(milliseconds=round(delay_ms * self._client.rng.uniform(0.5, 1)))
+
+
+async def loaded(
+    client: Client, delivery: Delivery, check: Callable[[bool], object] = lambda _: None
+) -> Delivery:
     """Return a delivery with its values, so that a replay is as fast as with small ones."""
 
     async def load(method: Callable[[Any], Awaitable[T]], value: Any) -> T:
-        return await persistently(client, partial(method, value))
+        return await persistently(client, partial(method, value), check)
 
     payload = await load(client._load_payload, delivery.payload)
     durable, step = delivery.durable, delivery.step
@@ -83,37 +187,6 @@ async def loaded(client: Client, delivery: Delivery) -> Delivery:
     return replace(delivery, payload=payload, durable=durable, step=step)
 
 
-async def write_checkpoint(
-    client: Client,
-    keeper: LeaseKeeper,
-    write: Callable[[CheckpointWrite], Awaitable[CheckpointResult]],
-    item: CheckpointWrite,
-) -> CheckpointResult:
-    """Call `write` with a reference in place of a large value, and load the one that it returns."""
-
-    def held() -> Lease:
-        if not keeper.is_held(item.token):
-            raise ExecutionCancelled("the handler was interrupted")
-        return keeper.leases[item.token]
-
-    async def transfer(method: Callable[[T], Awaitable[T]], message: T) -> T:
-        with keeper.timeout_paused(held()):
-            return await persistently(client, partial(method, message), held)
-
-    if holds_values(item):
-        with soft_timeout_deferred(held().context):  # or a finished function's value would be lost
-            item = await transfer(client._with_stored, item)
-            if isinstance(item.value, msgspec.Raw):
-                _count(held(), stored_size(msgspec.msgpack.decode(item.value)))
-            result = await write(item)
-    else:
-        result = await write(item)
-    if result.checkpoint is None or not is_reference(result.checkpoint.value):
-        return result
-    _count(held(), stored_size(result.checkpoint.value))
-    return await transfer(client._load_checkpoint, result)
-
-
 def _takes_outputs(payload: Any) -> bool:
     return isinstance(args := arguments_in(payload), dict) and INPUTS in args
 
@@ -126,51 +199,3 @@ def _count(lease: Lease, size: int) -> None:
             f"most {MAX_LOADED_BYTES}; split the work into several jobs, call `restart` in a long "
             "loop, or pass the locations of files instead of their content"
         )
-
-
-class Cleaner:
-    """Checks the store and then sweeps it regularly, from when it is configured or first used."""
-
-    def __init__(self, client: Client) -> None:
-        """Raises ValueError if the setting is invalid."""
-        self._client = client
-        self._store: asyncio.Future[Store] = asyncio.get_running_loop().create_future()
-        self._is_configured = configured_store() is not None
-
-    async def run(self) -> None:
-        """Run until cancelled. No error stops the worker."""
-        client, loop = self._client, asyncio.get_running_loop()
-        client._on_store = partial(post, loop, self._use)
-        try:
-            if not self._is_configured:
-                await self._store
-        finally:
-            client._on_store = None
-        store = configured_store() or self._store.result()
-        try:
-            if await client._find_store() is store:
-                await client._transfer(store, store.probe, retries=False)
-        except TimeballError as error:
-            log.warning("jobs with large values will wait until the store is writable: %s", error)
-        interval_ms = store.keep_ms // _SWEEPS_PER_KEEP
-        await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
-        while True:
-            try:
-                if await client._find_store() is not store:  # a test cluster has its own
-                    return
-                await self._sweep(store, interval_ms)
-            except TimeballError as error:
-                log.warning("the store %s is not cleaned up for now: %s", store.name, error)
-            await asyncio.sleep(client.rng.uniform(0.5, 1) * interval_ms / 1_000)
-
-    def _use(self, store: Store) -> None:
-        if not self._store.done():
-            self._store.set_result(store)
-
-    async def _sweep(self, store: Store, interval_ms: int) -> None:
-        client = self._client
-        sweep = Sweep(store, await client._store_info())
-        if await client._transfer(store, partial(sweep.take_turn, interval_ms)):
-            result = await client._sweep(store, sweep)
-            if result.deleted:
-                log.info("deleted %d unused values from the store %s", result.deleted, store.name)

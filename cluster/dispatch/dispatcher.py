@@ -14,7 +14,7 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
-from timeball.cluster.dispatch.worker_registry import WorkerRegistry
+from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
@@ -174,6 +174,10 @@ class Dispatcher:
     def workers(self) -> WorkerRegistry:
         """Return the workers that this leader has heard from. Raises NotServing."""
         return self._serving().workers
+
+    def failing_stores(self) -> dict[str, dict[Presence, str]]:
+        """See `WorkerRegistry.failing_stores`. There are none unless this node leads."""
+        return {} if self._scheduler is None else self._scheduler.workers.failing_stores()
 
     def waiting_for_worker(self, queue: str) -> dict[str, int]:
         """Count a queue's due executions by task, for the tasks that no current worker has."""

@@ -22,6 +22,7 @@ CAPACITY = 500_000
 _ENTRY_WEIGHT: Final = 20
 """An entry weighs this much, plus one for each task that it names."""
 _EXPIRED_AT_ONCE: Final = 8
+_MAX_STORE_PROBLEMS: Final = 2_000
 
 
 class Presence:
@@ -48,6 +49,7 @@ class WorkerRegistry:
         self._by_worker: dict[str, dict[str, Presence]] = {}
         self._by_age: OrderedDict[Presence, None] = OrderedDict()
         self._weight = 0
+        self._store_problems: dict[Presence, tuple[str, str]] = {}
 
     def __len__(self) -> int:
         return len(self._by_age)
@@ -77,9 +79,25 @@ class WorkerRegistry:
     def remove(self, presence: Presence) -> None:
         """Drop an entry."""
         del self._by_age[presence]
+        self._store_problems.pop(presence, None)
         self._weight -= _ENTRY_WEIGHT + _count(presence.tasks)
         _delete(self._by_queue, presence.queue, presence.worker)
         _delete(self._by_worker, presence.worker, presence.queue)
+
+    def set_store_problem(self, presence: Presence, problem: tuple[str, str] | None) -> None:
+        """Record the name and the error of an object store that the worker cannot use."""
+        self._store_problems.pop(presence, None)
+        if problem is not None and len(self._store_problems) < _MAX_STORE_PROBLEMS:
+            self._store_problems[presence] = problem
+
+    def failing_stores(self) -> dict[str, dict[Presence, str]]:
+        """Return the current entries that report an error, by the name of their store."""
+        found: dict[str, dict[Presence, str]] = {}
+        now_ms = self.monotonic_ms()
+        for presence, (store, detail) in self._store_problems.items():
+            if presence.until_ms > now_ms and presence in self._by_age:
+                found.setdefault(store, {})[presence] = detail
+        return found
 
     def names(self) -> list[str]:
         """Return the names of all workers, including some whose entries have expired."""

@@ -21,6 +21,7 @@ from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema.settings import PAUSED, QUEUE_STATES
 
 LABELLED_QUEUES: Final = 100
+LABELLED_STORES: Final = 10
 OTHER_QUEUES: Final = "(other)"
 _SLICE: Final = 250
 """Number of queues and requirement sets read per loop iteration."""
@@ -115,6 +116,13 @@ class QueueMetrics(Collector):
             "state",
         )
         if self._dispatcher is not None:
+            stores = sorted(self._dispatcher.failing_stores().items())[:LABELLED_STORES]
+            yield gauge(
+                "store_failing_workers",
+                "Workers that cannot use their object store, by store (leader only)",
+                {store: len({entry.worker for entry in entries}) for store, entries in stores},
+                "store",
+            )
             yield gauge(
                 "held_back_queues",
                 "Queues whose due executions are held back by a setting, by reason (leader only)",

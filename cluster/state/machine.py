@@ -231,6 +231,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Annotate: annotate,
     operations.DeclareQueue: declare_queue,
     operations.ServeQueues: workers.serve_queues,
+    operations.UseStores: workers.use_stores,
+    operations.ResetStores: workers.reset_stores,
 }
 
 

@@ -28,6 +28,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.store import Store
@@ -129,6 +130,8 @@ class StateReader:
         """The keys of `configured`, sorted."""
         self.instructions: Mapping[str, tuple[str, int]] = store.instructions
         """Each worker's instruction and the log time at which it was given, by worker name."""
+        self.store_uses: Mapping[tuple[str, str], StoreUse] = store.store_uses
+        """By queue and app."""
         self.served: Collection[str] = store.served
         """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
         self.pending = store.pending

@@ -40,6 +40,7 @@ from timeball.cluster.state.model.start_window import WINDOW_BYTES
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
+from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
@@ -59,6 +60,7 @@ _QUEUE_BYTES: Final = 2_000
 _SETTING_BYTES: Final = 600
 """The settings of a queue, or the instruction for a worker."""
 _DECLARED_QUEUE_BYTES: Final = 4_000
+_STORE_USE_BYTES: Final = 1_200
 _SERVED_QUEUE_BYTES: Final = 200
 _DEAD: Final = ExecutionState.DEAD
 
@@ -130,6 +132,7 @@ class Store:
         """How many of them have a `StartWindow`."""
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
+        self.store_uses: dict[tuple[str, str], StoreUse] = {}
         self.served: dict[str, None] = {}
         """The queues that have ever had a worker; see `apply.workers`."""
         self.api_keys = ApiKeys()
@@ -271,6 +274,7 @@ class Store:
             + self.declarations.size
             + _DECLARED_QUEUE_BYTES * len(self.declarations.queues)
             + _SERVED_QUEUE_BYTES * len(self.served)
+            + _STORE_USE_BYTES * len(self.store_uses)
             + self.outbox.size
             + self.api_keys.size
             + self.bulk_actions.size

@@ -116,6 +116,7 @@ def sample(endpoint, ids):
         },
         "putNotificationRule": notification_rule(queue),
         "findUnusedValues": {"prefixes": []},
+        "useStore": {"store": "/values", "ids": ["0" * 32], "users": [{"queue": queue}]},
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},

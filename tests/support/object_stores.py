@@ -6,10 +6,15 @@ import asyncio
 import json
 import os
 import shutil
+import threading
+import time
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from support.programs import program
-from timeball.client.store.objects import Store, entry_of
+from timeball.client.store.copies import entry_of
+from timeball.client.store.objects import Store
 from timeball.cluster.dev.local_cluster import free_ports
 
 KEY, SECRET = "test-user", "not-a-secret"
@@ -46,6 +51,7 @@ class S3Store:
         self._process = None
         names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
         self._ports = dict(zip(names, free_ports(len(names)), strict=True))
+        self.port = self._ports["s3.port"]
         self.url = (
             f"s3://values/app?keep={keep}&endpoint=http://127.0.0.1:{self._ports['s3.port']}"
             f"&region=us-east-1&access_key_id={KEY}&secret_access_key={SECRET}"
@@ -84,6 +90,60 @@ class S3Store:
     async def remove(self) -> None:
         await self.kill()
         shutil.rmtree(self.root)
+
+
+class FaultyProxy(ThreadingHTTPServer):
+    """A proxy on loopback in front of an S3 server.
+
+    `fault` gets each request's method and size. It returns None, a status, "stall" or "slow".
+    """
+
+    def __init__(self, port: int) -> None:
+        super().__init__(("127.0.0.1", 0), _ProxyHandler)
+        self.target, self.closed = port, threading.Event()
+        self.fault = lambda _method, _size: None
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+
+    def server_close(self) -> None:
+        self.closed.set()
+        self.shutdown()
+        super().server_close()
+
+    def handle_error(self, *_) -> None:
+        """Clients hang up on stalled requests."""
+
+
+class _ProxyHandler(BaseHTTPRequestHandler):
+    def forward(self) -> None:
+        size = int(self.headers.get("content-length", 0))
+        fault, body = self.server.fault(self.command, size), self.rfile.read(size)
+        if fault == "stall":
+            self.server.closed.wait(120)
+            return
+        if isinstance(fault, int):
+            self.send_error(fault)
+            return
+        target = HTTPConnection("127.0.0.1", self.server.target, timeout=60)
+        target.request(self.command, self.path, body, dict(self.headers))
+        response = target.getresponse()
+        data = response.read()
+        target.close()
+        self.send_response_only(response.status)
+        for name, value in response.getheaders():
+            if name.lower() not in ("transfer-encoding", "content-length", "connection"):
+                self.send_header(name, value)
+        self.send_header("content-length", str(len(data)))
+        time.sleep(3 if fault == "slow" and self.command == "PUT" else 0)
+        self.end_headers()
+        step = len(data) // 30 + 1 if fault == "slow" else len(data) + 1
+        for start in range(0, len(data), step):
+            self.wfile.write(data[start : start + step])
+            time.sleep(0.1 if fault == "slow" else 0)
+
+    do_GET = do_PUT = do_POST = do_DELETE = forward  # noqa: N815
+
+    def log_message(self, *_) -> None:
+        """The test's output is enough."""
 
 
 def objects_in(url: str) -> list[str]:

@@ -18,6 +18,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
 from timeball.cluster.state.schema.operations import (
@@ -28,6 +29,7 @@ from timeball.cluster.state.schema.operations import (
     ServeQueues,
     SetBudget,
     StageLetter,
+    UseStores,
     WriteCheckpoints,
 )
 from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
@@ -166,7 +168,7 @@ def sample_states():
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
-    busy.apply(ServeQueues(["r"]))
+    busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     return [*machines, driver.machine, busy.machine, durable_state()]
 
 

@@ -14,7 +14,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.execution_views import payload_of, show_sensitive_option
 from timeball.client.cli.options import flag, option
-from timeball.client.messages import split_result
+from timeball.client.messages import StoreUses, split_result
 from timeball.client.sensitive import arguments_in, masked_payload
 from timeball.client.store.objects import STORE_VARIABLE, configured_store
 from timeball.client.store.sweep import StoreCleaned
@@ -110,4 +110,20 @@ def _format_cleaned(result: StoreCleaned) -> str:
         ("unused", result.unused),
         ("deleted", result.deleted),
         *((f"of cluster {name}", count) for name, count in result.other_clusters.items()),
+        *(("warning", warning) for warning in result.warnings),
     )
+
+
+@store.command()
+@with_client
+def reset(cli: CliContext, /) -> None:
+    """Let workers begin to use another store. Values that are only in the old one are then lost.
+
+    A copy of all objects needs no reset. The next worker that starts decides for its queues.
+    """
+    cli.run(lambda client: client.reset_stores(), _format_reset)
+
+
+def _format_reset(result: StoreUses) -> str:
+    stores = sorted({use.store for use in result.uses})
+    return output.key_values(("forgotten", ", ".join(stores) or "none was recorded"))

@@ -91,11 +91,23 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
     handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
+        *_check_stores(call),
         *check_queues(queues, now_ms),
         *check_schedules(schedules),
         *check_dead_letters(dead, handled),
         *check_notifications(await read(list_rules)),
     ]
+
+
+def _check_stores(call: ApiCall) -> Iterator[Finding]:
+    """Report the object stores that workers cannot use. Only the leader hears of them."""
+    for store, errors in call.services.dispatcher.failing_stores().items():
+        if entries := [entry for entry in errors if call.may_use(entry.queue)]:
+            queues, workers = sorted({x.queue for x in entries}), len({x.worker for x in entries})
+            title = f"{workers:,} worker{'' if workers == 1 else 's'} cannot use the store {store}"
+            named = ", ".join(queues[:5]) + (", …" if len(queues) > 5 else "")
+            detail = f"Jobs with large values wait in {named}. Error: {errors[entries[-1]]}"
+            yield Finding("critical", title, detail, "queues", queues[0])
 
 
 async def _count_handled(call: ApiCall, since_ms: int) -> Counter[tuple[str, str, str]]:

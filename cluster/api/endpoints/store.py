@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections.abc import Iterable
 from contextlib import closing
 from http import HTTPStatus
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, NotCaughtUp, Unavailable, from_problem
+from timeball.client.errors import Conflict, NotCaughtUp, NotFound, Unavailable, from_problem
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.backup import PAUSE_FACTOR, SLICE_S
 from timeball.cluster.api.handler import AUTHORIZATION
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.writes import Write
 from timeball.cluster.archive.commands import Export, Piece
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import encode, end_of, exported_rows
@@ -23,6 +25,9 @@ from timeball.cluster.config import DEVELOPMENT_STORE, NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.declarations import StoreUse
+from timeball.cluster.state.schema.operations import ResetStores, UseStores
+from timeball.cluster.state.schema.results import ChangeStatus
 
 endpoints = Endpoints("store")
 
@@ -46,6 +51,50 @@ async def get_store(call: ApiCall) -> messages.StoreInfo:
         now_ms=services.now_ms(),
         directory=str(directory) if directory.is_dir() else "",
     )
+
+
+@endpoints.post(
+    "/v1/store/uses",
+    summary="Record a worker's object store for those of its apps and queues that have none",
+    permission=permissions.WORK,
+    kind="leader",
+    body=messages.StoreClaim,
+    replies={200: Reply(messages.StoreUses, "The stores of these apps and queues.")},
+    problems=(Conflict, NotFound),
+)
+async def use_store(call: ApiCall) -> messages.StoreUses:
+    """If one of them has another store, nothing is recorded."""
+    services = call.services
+    body: messages.StoreClaim = call.body()
+    for place, user in enumerate(body.users):
+        call.require_access(user.queue)
+        services.require_queue(user.queue, f"users[{place}].")
+    services.require_level(feature_levels.STORE_USES, "recording an object store")
+    await services.confirm_current()
+    known, users = services.state.store_uses, [(user.queue, user.app) for user in body.users]
+    new = [StoreUse(*user, body.ids[0], body.store) for user in users if user not in known]
+    if new and all(known[user].id in body.ids for user in users if user in known):
+        await services.propose(UseStores(new))
+    return _render_uses(filter(None, map(services.state.store_uses.get, users)))
+
+
+@endpoints.delete(
+    "/v1/store/uses",
+    summary="Forget which object stores the workers use",
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    replies={200: Reply(messages.StoreUses, "Those that were recorded; none for a repeat.")},
+    problems=(Conflict,),
+)
+async def reset_stores(call: ApiCall) -> messages.StoreUses:
+    call.services.require_level(feature_levels.STORE_USES, "recording an object store")
+    before = _render_uses(call.services.state.store_uses.values())
+    await Write(call, ChangeStatus).propose(ResetStores())
+    return before
+
+
+def _render_uses(uses: Iterable[StoreUse]) -> messages.StoreUses:
+    return messages.StoreUses([messages.StoreUse(x.queue, x.app, x.id, x.store) for x in uses])
 
 
 def _cluster_id(services: Services) -> str:

@@ -171,6 +171,8 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         entry = registry.serves(name, served.queue, tasks, 0)
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
+        problem = body.store_problem
+        registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
     state = call.services.state
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (

@@ -1,4 +1,4 @@
-"""Instructions for workers (stop claiming, or exit), and the queues that have had a worker.
+"""Instructions for workers (stop claiming, or exit), and the queues and stores they have used.
 
 A worker is identified only by the name that it claims with. An instruction is removed
 `limits.INSTRUCTION_KEPT_MS` of log time after it was last given, so workers that exited long ago
@@ -10,7 +10,14 @@ leave nothing behind.
 from __future__ import annotations
 
 from timeball.cluster.state.schema import limits
-from timeball.cluster.state.schema.operations import INSTRUCTIONS, InstructWorker, ServeQueues
+from timeball.cluster.state.schema.declarations import MAX_STORE_USES
+from timeball.cluster.state.schema.operations import (
+    INSTRUCTIONS,
+    InstructWorker,
+    ResetStores,
+    ServeQueues,
+    UseStores,
+)
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.store import Store
 
@@ -42,3 +49,17 @@ def serve_queues(store: Store, operation: ServeQueues) -> None:
     for queue in operation.queues:
         if len(store.served) < limits.MAX_SERVED_QUEUES and len(queue) <= limits.MAX_QUEUE_CHARS:
             store.served[queue] = None
+
+
+def use_stores(store: Store, operation: UseStores) -> None:
+    """The first store of an app and queue stays, until the limit is reached."""
+    for use in operation.uses:
+        if len(store.store_uses) < MAX_STORE_USES and use.is_valid():
+            store.store_uses.setdefault((use.queue, use.app), use)
+
+
+def reset_stores(store: Store, _: ResetStores) -> ChangeStatus:
+    """Forget all stores."""
+    status = ChangeStatus.CHANGED if store.store_uses else ChangeStatus.UNCHANGED
+    store.store_uses.clear()
+    return status

@@ -10,6 +10,7 @@ from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMIT
 REMOVED = ""
 """The fingerprint of a declaration whose job was pruned."""
 MAX_DECLARATIONS = 10_000
+MAX_STORE_USES = 2_000
 MAX_SUPERSEDED = 32
 MAX_SUPERSEDED_LIMITS = 8
 MAX_FINGERPRINT_CHARS = 32
@@ -57,3 +58,17 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the names of the declared limits that have other values in `actual`."""
         declared = [name for name in LIMITS if getattr(self.limits, name)]
         return tuple(one for one in declared if getattr(self.limits, one) != getattr(actual, one))
+
+
+class StoreUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The object store that an app's workers use for a queue: its id, and its name for messages."""
+
+    queue: str
+    app: str
+    id: str
+    store: str
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        texts = (self.app, self.id, self.store)
+        return 0 < len(self.queue) <= MAX_QUEUE_CHARS and max(map(len, texts)) <= MAX_MODULE_CHARS

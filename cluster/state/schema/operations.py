@@ -23,7 +23,7 @@ import msgspec
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
-from timeball.cluster.state.schema.declarations import Declaration
+from timeball.cluster.state.schema.declarations import Declaration, StoreUse
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
@@ -978,6 +978,20 @@ class ServeQueues(Operation, frozen=True, tag=72):
     LEVEL = feature_levels.SERVED_QUEUES
 
     queues: Sequence[str]
+
+
+class UseStores(Operation, frozen=True, tag=73):
+    """Record the object store of each app and queue that has none yet. Result: None."""
+
+    LEVEL = feature_levels.STORE_USES
+
+    uses: Sequence[StoreUse]
+
+
+class ResetStores(AdminOperation, frozen=True, tag=74):
+    """Forget which object stores are used. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.STORE_USES
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -14,7 +14,7 @@ from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
+from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration, StoreUse
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.outbox import RowReceipt
@@ -159,6 +159,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.STAGED_LETTER, list[bytes]),
         (sections.DECLARED_QUEUES, list[QueueDeclaration]),
         (sections.SERVED_QUEUES, list[str]),
+        (sections.STORE_USES, list[StoreUse]),
         (sections.END, list[int]),
     )
 }

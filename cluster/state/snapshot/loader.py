@@ -167,6 +167,8 @@ class SnapshotLoader(JobLoader):
             store.declarations.queues[record.queue] = record
         elif kind == sections.SERVED_QUEUES:
             store.served[record] = None
+        elif kind == sections.STORE_USES:
+            store.store_uses[record.queue, record.app] = record
         elif kind == sections.OUTBOX:
             if (
                 store.outbox.find(record.key)

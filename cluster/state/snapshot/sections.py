@@ -28,6 +28,7 @@ NOTIFICATION_RULES = 18
 STAGED_LETTER = 19
 DECLARED_QUEUES = 20
 SERVED_QUEUES = 21
+STORE_USES = 22
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
@@ -44,6 +45,7 @@ LEVELS: Final[dict[int, int]] = {
     STAGED_LETTER: feature_levels.DURABLE_TASKS,
     DECLARED_QUEUES: feature_levels.DECLARED_QUEUES,
     SERVED_QUEUES: feature_levels.SERVED_QUEUES,
+    STORE_USES: feature_levels.STORE_USES,
 }
 """The feature level that introduced each kind of record, in stream order.
 

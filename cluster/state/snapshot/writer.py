@@ -146,6 +146,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.STAGED_LETTER: store.staged_letter,
         sections.DECLARED_QUEUES: list(store.declarations.queues.values()),
         sections.SERVED_QUEUES: list(store.served),
+        sections.STORE_USES: list(store.store_uses.values()),
     }
 
 

@@ -30,7 +30,7 @@ from timeball.cluster.state.schema import (
     streams,
 )
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.declarations import Declaration
+from timeball.cluster.state.schema.declarations import Declaration, StoreUse
 from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
@@ -284,6 +284,14 @@ class Recorder:
             declare = operations.DeclareQueue(queue, "shop", limits, expected, rng.random() < 0.2)
             chosen = [self.with_id(declare), self.configure(), operations.ServeQueues([queue])]
             self.apply(self.entries[-1][0] + 1, chosen)
+
+    def record_store_uses(self) -> None:
+        """Append entries in which workers record their stores, before and after a reset."""
+        first, second = (StoreUse("mail", "shop", digit * 32, "s3://é") for digit in "01")
+        uses = [[first], [second, StoreUse("", "", "", "")], [StoreUse("é", "", "2" * 32, "/x")]]
+        chosen: list[AnyOperation] = [operations.UseStores(each) for each in uses]
+        for operation in (*chosen, self.with_id(operations.ResetStores()), *reversed(chosen)):
+            self.apply(self.entries[-1][0] + 1, [operation])
 
     def record_large_values(self) -> None:
         """Append entries in which one execution fills its table with the largest values."""
@@ -830,6 +838,7 @@ def main() -> None:
     recorder.record_shared_settings(20)
     recorder.record_declared_queues(30)
     recorder.record_large_values()
+    recorder.record_store_uses()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -89,18 +89,20 @@ async def test_an_outage_does_not_count_towards_the_timeout(store, during):
 async def test_an_outage_is_logged_at_once_and_then_once_in_30_seconds(store, caplog):
     await store.kill()
     async with running(echo) as (cluster, client):
-        await cluster.advance(seconds=1)
+        await cluster.advance(seconds=3)
         assert "will wait until the store is writable: the store file:" in caplog.text
+    caplog.clear()
+    async with running() as (_, client):
         submits = [echo.submit(client, LARGE + str(number)) for number in range(5)]
         failures = asyncio.gather(*submits, return_exceptions=True)
         for seconds in (1, 20):
             await asyncio.sleep(seconds)
-            [line] = [text for text in caplog.messages if "retrying the transfer" in text]
+            [line] = [text for text in caplog.messages if "retrying a request" in text]
             assert "Not a directory" in line
-        assert {type(error) for error in await failures} == {Unavailable}
+        assert all(isinstance(error, Unavailable) for error in await failures)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(echo.submit(client, LARGE), 10)
-        assert caplog.text.count("retrying the transfer") == 2
+        assert caplog.text.count("retrying a request") == 2
 
 
 async def test_a_process_with_another_store_or_none_learns_the_cause(store, monkeypatch):

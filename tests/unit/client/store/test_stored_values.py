@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import signal
 import socket
 import sqlite3
@@ -17,6 +18,7 @@ from support.object_stores import objects_in
 from support.tasks.large import double
 from timeball.client import (
     App,
+    Client,
     Debounce,
     Every,
     InvalidRequest,
@@ -31,7 +33,9 @@ from timeball.client import (
     task,
 )
 from timeball.client.messages import STORED_MARK, StoreInfo, Success, UnusedValues, is_reference
+from timeball.client.store import copies as stored_copies
 from timeball.client.store import objects
+from timeball.client.store.access import Limits
 from timeball.client.store.objects import Store
 from timeball.client.store.sweep import Sweep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
@@ -177,9 +181,9 @@ def test_an_invalid_store_is_refused(setting):
 
 def test_a_path_takes_keep_and_only_its_last_directory_is_created(tmp_path):
     assert Store(f"{tmp_path}/values?keep=1m").keep_ms == 60_000
-    Store(f"{tmp_path}/values").probe()
+    assert Store(f"{tmp_path}/values").backend.keys() == []
     with pytest.raises(OSError, match="volume does not exist: mount or create it"):
-        Store(f"{tmp_path}/volume/values").probe()
+        Store(f"{tmp_path}/volume/values").backend.keys()
     assert list(tmp_path.rglob("*")) == [tmp_path / "values"]
 
 
@@ -416,60 +420,111 @@ async def test_nothing_is_deleted_while_an_archive_is_incomplete(store):
         assert objects_in(store.url) == copies(store) != []
 
 
-def sweep(store, cluster, now_ms, *, used=False, between=lambda: None):
-    one = Sweep(store, StoreInfo(cluster=cluster, now_ms=now_ms))
-    prefixes = one.next_prefixes()
-    between()
-    one.apply(UnusedValues(prefixes=[] if used else prefixes, cluster=cluster, now_ms=now_ms))
+def access_to(url):
+    return Client("http://127.0.0.1:1")._access(Store(url), Limits(each_ms=30_000))
+
+
+async def sweep(store, cluster, now_ms, *, used=False, between=None):
+    one = Sweep(store, StoreInfo(cluster=cluster, now_ms=now_ms), {})
+    prefixes = await one.next_prefixes()
+    if between is not None:
+        await between
+    await one.apply(UnusedValues(prefixes=[] if used else prefixes, cluster=cluster, now_ms=now_ms))
     return one
 
 
-def upload(store, cluster, now_ms):
-    digest = hashlib.sha256(b"value").digest()
-    store.write(digest, memoryview(b"value"), StoreInfo(cluster=cluster, now_ms=now_ms))
+async def upload(store, cluster, now_ms, value=b"value"):
+    digest, info = hashlib.sha256(value).digest(), StoreInfo(cluster=cluster, now_ms=now_ms)
+    await stored_copies.write(store, digest, memoryview(value), info)
     return digest
 
 
 A, B, HOUR_MS = "a" * 16, "b" * 16, 3_600_000
 
 
-def test_a_deletion_that_was_decided_earlier_spares_a_new_upload(store):
-    opened = Store(store.url)
-    digest = upload(opened, A, 0)
-    sweep(opened, A, HOUR_MS)
-    done = sweep(opened, A, 2 * HOUR_MS, between=lambda: upload(opened, A, 2 * HOUR_MS))
+async def test_a_deletion_that_was_decided_earlier_spares_a_new_upload(store):
+    opened = access_to(store.url)
+    digest = await upload(opened, A, 0)
+    await sweep(opened, A, HOUR_MS)
+    done = await sweep(opened, A, 2 * HOUR_MS, between=upload(opened, A, 2 * HOUR_MS))
     assert done.result.deleted == 1
-    assert opened.read(digest) == b"value"
+    assert await stored_copies.read(opened, digest) == b"value"
 
 
-def test_a_value_that_is_found_in_use_again_waits_anew(store):
-    opened = Store(store.url)
-    digest = upload(opened, A, 0)
-    sweep(opened, A, HOUR_MS)
-    sweep(opened, A, HOUR_MS + 1, used=True)
-    sweep(opened, A, 2 * HOUR_MS)
-    assert opened.read(digest) == b"value"
+async def test_a_value_that_is_found_in_use_again_waits_anew(store):
+    opened = access_to(store.url)
+    digest = await upload(opened, A, 0)
+    await sweep(opened, A, HOUR_MS)
+    await sweep(opened, A, HOUR_MS + 1, used=True)
+    await sweep(opened, A, 2 * HOUR_MS)
+    assert await stored_copies.read(opened, digest) == b"value"
 
 
-def test_a_cluster_neither_deletes_nor_reuses_the_objects_of_another_until_it_adopts_them(store):
-    opened = Store(store.url)
-    upload(opened, A, 0)
-    upload(opened, B, 0)
+@pytest.mark.parametrize("short_upload_s", [None, 0, 30])
+async def test_the_keep_of_the_uploader_holds_against_a_shorter_one(store, short_upload_s):
+    long, short = (access_to(f"{store.root}?keep={keep}") for keep in ("35s", "10s"))
+    if short_upload_s == 0:
+        await upload(access_to(f"{store.root}?keep=30s"), A, 0)
+    await upload(long, A, 0)
+    if short_upload_s == 30:
+        await upload(short, A, 30_000)
+    for now_s in range(40, 75, 2):
+        await sweep(short, A, now_s * 1_000)
+        assert copies(store)
+    await sweep(short, A, 75_000)
+    assert objects_in(store.url) == []
+
+
+async def test_a_name_has_the_form_that_earlier_releases_read_and_theirs_are_swept(store):
+    opened = access_to(store.url)
+    await upload(opened, A, 1_800_000_000_000)
+    [key] = copies(store)
+    assert re.fullmatch(r"[0-9a-f]{64}/a{16}-\d{1,16}-[0-9a-f]{16}", key)
+    (store.root / key).rename(store.root / f"{key[:81]}-{HOUR_MS}-{'f' * 16}")
+    for hours in (1, 2):
+        await sweep(opened, A, hours * HOUR_MS)
+    assert objects_in(store.url) == []
+
+
+async def test_a_sweep_judges_a_value_whole_although_a_page_ends_within_it(store, monkeypatch):
+    opened = access_to(store.url)
+    digests = [await upload(opened, A, 0, bytes([number])) for number in range(7)]
+    await sweep(opened, A, HOUR_MS)
+    for number in range(0, 7, 2):
+        await upload(opened, A, 2 * HOUR_MS, bytes([number]))
+    every = opened.store.backend.keys
+
+    def page(folder="", after=""):
+        return every(folder, after)[: None if folder else 3]
+
+    monkeypatch.setattr("timeball.client.store.sweep.PAGE_KEYS", 3)
+    monkeypatch.setattr(opened.store.backend, "keys", page)
+    result = (await sweep(opened, A, 2 * HOUR_MS)).result
+    assert (result.kept, result.deleted) == (4, 3)
+    assert [key[:64] for key in objects_in(store.url)] == sorted(x.hex() for x in digests[::2])
+
+
+async def test_a_cluster_neither_deletes_nor_reuses_the_objects_of_another_until_it_adopts_them(
+    store,
+):
+    opened = access_to(store.url)
+    await upload(opened, A, 0)
+    await upload(opened, B, 0)
     (store.root / "notes.txt").touch()
     for hours in (1, 2):
-        result = sweep(opened, B, hours * HOUR_MS).result
+        result = (await sweep(opened, B, hours * HOUR_MS)).result
     assert result.other_clusters == {A: 1}
     assert [key[65:81] for key in objects_in(store.url)] == [A]
-    Sweep(opened, StoreInfo(cluster=B, now_ms=0)).adopt(A)
+    await Sweep(opened, StoreInfo(cluster=B, now_ms=0), {}).adopt(A)
     for hours in (3, 4):
-        sweep(opened, B, hours * HOUR_MS)
+        await sweep(opened, B, hours * HOUR_MS)
     assert objects_in(store.url) == []
     assert (store.root / "notes.txt").exists()
 
 
-def test_an_upload_makes_a_copy_for_each_cluster(store):
+async def test_an_upload_makes_a_copy_for_each_cluster(store):
     for cluster in (A, B, A):
-        upload(Store(store.url), cluster, 0)
+        await upload(access_to(store.url), cluster, 0)
     assert [key[65:81] for key in objects_in(store.url)] == [A, B]
 
 
@@ -480,11 +535,11 @@ def test_a_bucket_refuses_a_fork_in_which_it_would_hang():
         options = f"endpoint=http://127.0.0.1:{unused.getsockname()[1]}&region=us-east-1"
         bucket = Store(f"s3://values?{options}&access_key_id=test&secret_access_key=test").backend
         with pytest.raises(OSError, match="S3"):
-            bucket.get("key")
+            bucket.keys()
         if not (child := os.fork()):
             signal.alarm(20)
             try:
-                bucket.get("key")
+                bucket.keys()
             finally:
                 os._exit(0 if isinstance(sys.exception(), InvalidRequest) else 1)
         assert os.waitpid(child, 0)[1] == 0

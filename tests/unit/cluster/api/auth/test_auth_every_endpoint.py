@@ -23,7 +23,7 @@ GRANTED = {
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
-    "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues"
+    "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"

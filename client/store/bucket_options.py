@@ -1,0 +1,145 @@
+"""Turns the options in a bucket's URL, and the provider's variables, into obstore's arguments.
+
+A setting either takes effect or raises a ValueError that names it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+_CLIENT_OPTIONS = frozenset({
+    "allow_http", "allow_invalid_certificates", "connect_timeout", "default_content_type",
+    "http1_only", "http2_keep_alive_interval", "http2_keep_alive_timeout",
+    "http2_keep_alive_while_idle", "http2_max_frame_size", "http2_only", "pool_idle_timeout",
+    "pool_max_idle_per_host", "proxy_ca_certificate", "proxy_excludes", "proxy_url",
+    "randomize_addresses", "read_timeout", "root_certificate", "timeout", "user_agent",
+})  # fmt: skip
+"""obstore takes these apart from the others."""
+_PREFIXES = {"s3": "aws_", "gs": "google_", "az": "azure_"}
+_CLASSES = {"s3": "S3Store", "gs": "GCSStore", "az": "AzureStore"}
+_ENDPOINTS = ("endpoint", "endpoint_url", "endpoint_url_s3", "storage_endpoint", "base_url")
+_AWS_CREDENTIALS = (
+    *("access_key_id", "web_identity_token_file", "skip_signature"),
+    *("container_credentials_relative_uri", "container_credentials_full_uri"),
+)
+_AWS_FILES = ("profile", "default_profile", "shared_credentials_file", "config_file")
+"""Only boto3 reads the files that these settings select."""
+_UNSUPPORTED = {
+    "AWS_USE_FIPS_ENDPOINT": ("s3", _ENDPOINTS),
+    "AWS_USE_DUALSTACK_ENDPOINT": ("s3", _ENDPOINTS),
+    "STORAGE_EMULATOR_HOST": ("gs", ("base_url",)),
+    "AZURE_STORAGE_CONNECTION_STRING": ("az", ("account_name", "storage_account_name")),
+}
+"""Variables that obstore ignores, each with its provider and the options that replace it."""
+
+
+class BucketOptions:
+    """The settings of one bucket. Raises ValueError."""
+
+    def __init__(self, url: str, options: Mapping[str, str]) -> None:
+        self._url, scheme = url, url.partition(":")[0]
+        prefix = _PREFIXES[scheme]
+        variables = {k.lower(): v for k, v in os.environ.items() if k.lower().startswith(prefix)}
+        self._client: dict[str, Any] = {}
+        self._config: dict[str, str] = {}
+        self._provider: Any = None
+        given = {name.removeprefix(prefix): value for name, value in variables.items() if value}
+        for name, value in options.items():
+            given[short := name.lower().removeprefix(prefix)] = value
+            if short in _CLIENT_OPTIONS:
+                self._client[short] = value
+            elif short == "endpoint_url_s3":  # obstore documents it, but takes only the variable
+                self._config["endpoint"] = value
+            elif (scheme, short) != ("s3", "profile"):
+                self._config[name] = value
+        for variable, (provider, instead) in _UNSUPPORTED.items():
+            is_set = os.environ.get(variable, "").lower() not in ("", "false")
+            if provider == scheme and is_set and given.keys().isdisjoint(instead):
+                raise ValueError(f"{variable} is not supported: add {instead[0]}=... to {url}")
+        if scheme == "s3":
+            self._read_aws_settings(given, "profile" in options)
+        if any(given.get(name, "").startswith("http://") for name in _ENDPOINTS):
+            self._client.setdefault("allow_http", given.get("allow_http", True))
+        for name in ("root_certificate", "proxy_ca_certificate"):
+            if name in self._client and "-----BEGIN" not in self._client[name]:
+                self._client[name] = _read_file(name, self._client[name])
+
+    def _read_aws_settings(self, given: dict[str, str], names_profile: bool) -> None:
+        if "ca_bundle" in given and "root_certificate" not in self._client:
+            self._client["root_certificate"] = _read_file("AWS_CA_BUNDLE", given["ca_bundle"])
+        variable = os.environ.get("AWS_ENDPOINT_URL_S3")
+        for name, value in self._config.items():
+            if variable and variable != value and name.lower().removeprefix("aws_") in _ENDPOINTS:
+                raise ValueError(f"AWS_ENDPOINT_URL_S3 would override the option {name}: unset one")
+        chosen = [f"AWS_{name.upper()}" for name in _AWS_FILES if name in given]
+        if not (names_profile or (chosen and given.keys().isdisjoint(_AWS_CREDENTIALS))):
+            return
+        setting = "profile" if names_profile else chosen[0]
+        try:
+            import botocore.session  # type: ignore[import-untyped]
+            from obstore.auth.boto3 import Boto3CredentialProvider
+        except ImportError:
+            raise ValueError(f"{setting} requires boto3: run pip install boto3") from None
+        try:
+            session = botocore.session.Session(profile=given.get("profile"))
+            profile = session.get_scoped_config()
+            self._provider = Boto3CredentialProvider(session, ttl=timedelta(minutes=10))
+        except Exception as error:  # noqa: BLE001 (botocore's errors have no common base)
+            raise ValueError(f"{setting} gives no credentials: {summary(error)}") from None
+        if "region" in profile and given.keys().isdisjoint(("region", "default_region")):
+            self._config["region"] = profile["region"]
+        if "endpoint_url" in profile and given.keys().isdisjoint(_ENDPOINTS):
+            self._config["endpoint"] = given["endpoint"] = profile["endpoint_url"]
+
+    def open(self, **timeouts: timedelta) -> Any:
+        """Return a store of obstore with these timeouts, unless the URL has others."""
+        try:
+            return self._open(self._config, timeouts | self._client)
+        except ValueError as error:
+            names = [name for name in (*self._config, *self._client) if not self._accepts(name)]
+            blamed = f"the option {names[0]} of {self._url}" if names else self._url
+            raise ValueError(f"{blamed} is invalid: {error}") from None
+
+    def _accepts(self, name: str) -> bool:
+        """Whether the bucket opens with this option alone, or also fails without it."""
+
+        def problem(keeps: bool) -> str:
+            config = {k: v for k, v in self._config.items() if k == name and keeps}
+            try:
+                self._open(config, {k: v for k, v in self._client.items() if k == name and keeps})
+            except ValueError as error:
+                return str(error)
+            return ""
+
+        return problem(True) in ("", problem(False))
+
+    def _open(self, config: Mapping[str, str], client: Mapping[str, Any]) -> Any:
+        import obstore
+
+        kind = getattr(obstore.store, _CLASSES[self._url.partition(":")[0]])
+        arguments: dict[str, Any] = {"config": dict(config), "client_options": client}
+        if self._provider is not None:
+            arguments["credential_provider"] = self._provider
+        try:
+            return kind.from_url(self._url, retry_config={"max_retries": 0}, **arguments)
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)
+            raise ValueError(summary(error)) from None
+
+
+def _read_file(setting: str, path: str) -> str:
+    try:
+        return Path(path).expanduser().read_text("ascii", errors="ignore")
+    except OSError as error:
+        raise ValueError(f"{setting} must name a PEM file: {error}") from None
+
+
+def summary(error: BaseException) -> str:
+    """Return an error of obstore in one line."""
+    text = " ".join(str(error).partition("\n\nDebug source")[0].split())
+    return text if len(text) <= 500 else text[:499] + "…"

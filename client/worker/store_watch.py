@@ -1,0 +1,172 @@
+"""A worker's care for its object store: it verifies it, watches outages and cleans it up."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+
+from timeball.client.api.client import Client
+from timeball.client.api.stored_values import persistently
+from timeball.client.errors import Conflict, InvalidRequest, TimeballError, Unavailable
+from timeball.client.handlers.context import post
+from timeball.client.messages import StoreClaim, StoreProblem, StoreUser, StoreUses
+from timeball.client.older_servers import lacks_route
+from timeball.client.store import copies
+from timeball.client.store.access import Limits, StoreUnavailable
+from timeball.client.store.objects import Store, configured_store
+from timeball.client.transport.flow import HttpCall, encode
+
+log = logging.getLogger("timeball.worker")
+
+_SWEEPS_PER_KEEP = 4
+_FIRST_SWEEP_S = 60
+_PROBE_MS = 2_000
+_START_S = 2
+"""Claims wait this long for the store to be verified. Uploads wait until it is."""
+_MAX_USERS = 1_000
+
+
+class StoreWatch:
+    """Works from when the store is configured or first used. `fail` stops the worker."""
+
+    def __init__(
+        self, client: Client, users: Collection[StoreUser], fail: Callable[[Exception], None]
+    ) -> None:
+        """Raises ValueError if the setting is invalid."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when the store has begun or ceased to fail."""
+        self.failing_since_ms = 0
+        self._client = client
+        self._health = client._store_health
+        self._users = list(users)[:_MAX_USERS]
+        self._fail = fail
+        self._store = configured_store()
+        self._is_verified = asyncio.Event()
+        self._changed = asyncio.Event()
+        if self._store is None:  # that of `timeball dev` is the only one of its cluster
+            self._is_verified.set()
+
+    @property
+    def name(self) -> str:
+        """The name of the store, once it is known."""
+        return self._store.name if self._store else ""
+
+    @property
+    def problem(self) -> StoreProblem | None:
+        """What fails, if anything."""
+        detail = next(iter(self._health.problems.copy().values()), "")
+        return StoreProblem(self.name[:255], detail[:1_000]) if detail else None
+
+    @property
+    def reads_fail(self) -> bool:
+        return not self._health.problems.keys().isdisjoint(("list", "read"))
+
+    @property
+    def writes_fail(self) -> bool:
+        return not self._health.problems.keys().isdisjoint(("list", "write"))
+
+    async def started(self) -> None:
+        """Wait a moment for the store to be verified, so that a wrong one costs no job a run."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_S):
+                await self._is_verified.wait()
+
+    async def verify(self) -> None:
+        """Ensure that the other workers of these apps and queues use this store too.
+
+        Call it within `persistently`. If they do not, it stops the worker and raises `Unavailable`.
+        """
+        client, store = self._client, self._store
+        if self._is_verified.is_set() or store is None:
+            return
+        if await client._find_store() is store:  # a test cluster has its own
+            access = client._access(store, client._limits(None))
+            claim = StoreClaim(store.name[:255], (await copies.ids_of(access))[:16], self._users)
+            try:
+                call = HttpCall("POST", "/v1/store/uses", StoreUses, encode(claim), writes=False)
+                uses = (await client._call(call)).uses
+            except TimeballError as error:
+                if not (lacks_route(error) or isinstance(error, Conflict)):
+                    raise
+                uses = []  # a node runs an earlier release
+            others = [use for use in uses if use.id not in claim.ids]
+            ids = await copies.ids_of(access) if others else []  # one may have just been added
+            for use in [use for use in others if use.id not in ids][:1]:
+                self._fail(InvalidRequest(_mismatch(store, use.store, use.queue)))
+                raise Unavailable(f"nothing is uploaded to {store.name}")
+        self._is_verified.set()
+
+    async def run(self) -> None:
+        """Run until cancelled. No failure of the store stops the worker."""
+        client, loop = self._client, asyncio.get_running_loop()
+        client._on_store = partial(post, loop, self._use)
+        self._health.on_change = partial(post, loop, self._changed.set)
+        try:
+            while self._store is None:
+                await self._changed.wait()
+                self._changed.clear()
+            client._on_store = None
+            async with asyncio.TaskGroup() as group:
+                group.create_task(persistently(client, self.verify))
+                group.create_task(self._watch(self._store))
+                group.create_task(self._clean(self._store))
+        finally:
+            client._on_store, self._health.on_change = None, lambda: None
+
+    def _use(self, store: Store) -> None:
+        self._store = self._store or store
+        self._changed.set()
+
+    async def _watch(self, store: Store) -> None:
+        """Try the store at the start, and while it fails: postponed jobs do not."""
+        client = self._client
+        access = client._access(store, Limits(each_ms=_PROBE_MS))
+        try:
+            if await client._find_store() is store:
+                await copies.probe(access, writes=True)
+        except TimeballError as error:
+            log.warning("jobs with large values will wait until the store is writable: %s", error)
+        while True:
+            while not self._health.problems:
+                await self._changed.wait()
+                self._changed.clear()
+            self.failing_since_ms = client._policy.now_ms()
+            self.on_change()
+            while failing := set(self._health.problems):
+                await asyncio.sleep(_PROBE_MS / 1_000)
+                for writes in sorted({each in ("write", "delete") for each in failing}):
+                    with suppress(StoreUnavailable):
+                        await copies.probe(access, writes=writes)
+            log.info("the store %s works again", store.name)
+            self.failing_since_ms = 0
+            self.on_change()
+
+    async def _clean(self, store: Store) -> None:
+        client, interval_ms = self._client, store.keep_ms // _SWEEPS_PER_KEEP
+        await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
+        while True:
+            try:
+                if await client._find_store() is not store:  # a test cluster has its own
+                    return
+                sweep = await client._new_sweep(store)
+                if await sweep.take_turn(interval_ms):
+                    await client._sweep(sweep)
+                if deleted := sweep.result.deleted:
+                    log.info("deleted %d unused values from the store %s", deleted, store.name)
+                for warning in sweep.result.warnings:
+                    log.warning("cleaning up the store %s: %s", store.name, warning)
+            except TimeballError as error:
+                log.warning("the store %s is not cleaned up for now: %s", store.name, error)
+            await asyncio.sleep(client.rng.uniform(0.5, 1) * interval_ms / 1_000)
+
+
+def _mismatch(store: Store, other: str, queue: str) -> str:
+    used = f"the store {other}" if other != store.name else "another store of the same name"
+    return (
+        f"this worker has the store {store.name}, but the workers of queue {queue!r} use {used}, "
+        "so nobody could read its results. Correct the setting, or mount the volume. To change the "
+        "store, copy all of its objects, or run `timeball store reset` to begin with an empty one"
+    )

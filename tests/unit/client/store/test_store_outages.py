@@ -1,0 +1,209 @@
+"""A store that is down, full, shared by users or not the right one."""
+
+import asyncio
+import errno
+import os
+import shutil
+import sqlite3
+import stat
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+
+from support.object_stores import objects_in
+from timeball.client import (
+    App,
+    InvalidRequest,
+    Outbox,
+    Retry,
+    Unavailable,
+    Worker,
+    current_execution,
+    task,
+)
+from timeball.client.messages import RateLimit
+from timeball.client.outbox.sender import Sender
+from timeball.client.store.backends import Directory
+from timeball.client.store.objects import Store
+from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.cluster.monitoring.queue_metrics import QueueMetrics
+
+LARGE = "x" * 100_000
+ONCE = Retry(max_attempts=1)
+SOON = timedelta(seconds=1)
+running = {"now": 0, "most": 0}
+
+
+@task(retry=ONCE)
+async def work(text: str, stores: str = "") -> int | str:
+    if stores == "checkpoint":
+        await current_execution().checkpoint("large", str.__mul__, text, 100_000)
+    running["now"] += 1
+    running["most"] = max(running.values())
+    await asyncio.sleep(0.1)
+    running["now"] -= 1
+    return text * 100_000 if stores == "result" else len(text)
+
+
+@task
+async def small() -> str:
+    return "done"
+
+
+def failing_workers(cluster):
+    services = cluster._node.group.services
+    families = QueueMetrics(services.state, services.dispatcher, 0).collect()
+    [family] = [each for each in families if each.name == "timeball_store_failing_workers"]
+    return {sample.labels["store"]: sample.value for sample in family.samples}
+
+
+@pytest.mark.parametrize("large", ["argument", "checkpoint", "result"])
+async def test_small_jobs_go_on_while_large_ones_wait_for_the_store(store, large):
+    running.update(now=0, most=0)
+    async with VirtualCluster(tasks=[work, small], temporary_store=False) as cluster:
+        client, text = cluster.client(), LARGE if large == "argument" else "x"
+        jobs = [await work.with_options(delay=SOON).submit(client, text, large) for _ in range(60)]
+        await store.kill()
+        await cluster.advance(seconds=30)
+        assert await (await small.submit(client)).result(wait=SOON) == "done"
+
+        name = store.url.partition("?")[0]
+        [finding] = [each for each in (await client.findings()).findings if name in each.title]
+        assert "Not a directory" in finding.detail
+        assert failing_workers(cluster) == {name: 1}
+        if large != "checkpoint":  # the last of these were postponed
+            assert name in (await client.execution(jobs[-1].id)).warnings[0]
+
+        await store.start()
+        assert len({await job.result() for job in jobs}) == 1
+        assert running["most"] <= 10
+        await cluster.advance(seconds=5)
+        assert [each for each in (await client.findings()).findings if name in each.title] == []
+        assert failing_workers(cluster) == {}
+
+
+async def test_postponed_jobs_neither_hold_nor_escape_the_limits_of_their_queue(store):
+    starts = []
+
+    @task(retry=ONCE)
+    async def note(text: str) -> None:
+        starts.append(asyncio.get_running_loop().time())
+
+    async with VirtualCluster(tasks=[note, small], temporary_store=False) as cluster:
+        client = cluster.client()
+        await client.update_queue(
+            "default", max_concurrency=2, rate_limit=RateLimit(executions=5, per=SOON)
+        )
+        jobs = [await note.with_options(delay=SOON).submit(client, LARGE) for _ in range(40)]
+        await store.kill()
+        await cluster.advance(seconds=12)
+        assert await (await small.submit(client)).result(wait=10 * SOON) == "done"
+        await store.start()
+        for job in jobs:
+            await job.result()
+        assert min(later - first for first, later in zip(starts, starts[5:], strict=False)) > 0.9
+
+
+async def test_a_small_enqueue_shares_no_request_with_a_large_one(store):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client = cluster.client()
+        await store.kill()
+        submits = [work.submit(client, LARGE if number == 10 else "x") for number in range(20)]
+        outcomes = await asyncio.gather(*submits, return_exceptions=True)
+        assert [at for at, each in enumerate(outcomes) if isinstance(each, Unavailable)] == [10]
+
+
+def test_a_large_outbox_row_holds_up_only_its_own_queue(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError("down")
+
+    with ImmediateCluster([work, small]) as cluster:
+        outbox = Outbox(str(tmp_path / "app.db"))
+        outbox.create_tables()
+        client = cluster.client()
+        client.stepped.timeout_ms = 300
+        with closing(sqlite3.connect(tmp_path / "app.db")) as connection, connection:
+            work.using(connection).enqueue(LARGE)
+            small.using(connection).enqueue()
+            small.with_options(queue="other").using(connection).enqueue()
+            monkeypatch.setattr(Directory, "put", refuse)
+        with outbox._table() as table:
+            Sender(table, client).send()
+            assert [row.queue for row in table.pending([], 10**6)] == ["default", "default"]
+
+
+async def test_a_worker_frees_the_space_of_a_store_that_refuses_every_write(store, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setenv("TIMEBALL_STORE", f"{store.root}?keep=20s")
+    async with VirtualCluster(tasks=[work], temporary_store=False) as cluster:
+        with pytest.raises(InvalidRequest):
+            await cluster.client().create(payload=LARGE, priority=99)
+        monkeypatch.setattr(Directory, "put", refuse)
+        await cluster.advance(seconds=20)
+        [warning] = (await cluster.client().clean_store()).warnings
+        assert "only a worker that keeps running" in warning
+        await cluster.advance(seconds=60)
+        assert objects_in(store.url) == []
+
+
+async def test_a_worker_with_another_store_stops_before_it_runs_a_job(store, monkeypatch):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client = cluster.client()
+
+        async def run_with(directory, tasks=(work,)):
+            monkeypatch.setenv("TIMEBALL_STORE", str(directory))
+            job = await tasks[0].submit(client, "x", "result")
+            async with Worker(cluster.client(), tasks=tasks):
+                await cluster.advance(seconds=5)
+            return await job.result()
+
+        assert await run_with(store.root) == LARGE
+        other, copy = store.root.with_name("other"), store.root.with_name("copy")
+        with pytest.raises(InvalidRequest, match=f"{other}, but .* the store {store.root}"):
+            await run_with(other)
+        assert objects_in(str(other)) == []
+        [waiting] = [each async for each in client.executions(state="scheduled")]
+        assert (await client.execution(waiting.execution_id)).attempts == []
+
+        assert await run_with(shutil.copytree(store.root, copy)) == LARGE
+        assert await run_with(other, [App("mail").task(work.function, name="mail")]) == LARGE
+        assert len((await client.reset_stores()).uses) == 2
+        assert await run_with(other) == LARGE
+
+
+@pytest.mark.parametrize("mode", [0o2770, 0o777, 0o1777])
+def test_objects_get_the_permissions_of_a_shared_directory(tmp_path, mode):
+    tmp_path.chmod(mode)
+    backend, umask = Store(str(tmp_path)).backend, os.umask(0o077)
+    try:
+        backend.put("new/object", memoryview(b"x"))
+        (tmp_path / "earlier").mkdir()
+    finally:
+        os.umask(umask)
+    assert backend.keys() == ["new/object"]
+    modes = [stat.S_IMODE((tmp_path / x).stat().st_mode) for x in ("new", "earlier", "new/object")]
+    assert modes == [mode & 0o2777, mode & 0o2777, mode & 0o666]
+
+
+async def test_a_clean_up_goes_on_after_an_object_that_it_may_not_delete(store, monkeypatch):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client, delete = cluster.client(), Directory.delete
+        for number in range(3):
+            with pytest.raises(InvalidRequest):
+                await client.create(payload=LARGE + str(number), priority=99)
+        foreign = objects_in(store.url)[0]
+
+        def delete_own(self, key):
+            if key == foreign:
+                raise PermissionError(errno.EACCES, "Permission denied")
+            delete(self, key)
+
+        monkeypatch.setattr(Directory, "delete", delete_own)
+        for _ in range(2):
+            await cluster.advance(hours=1)
+            result = await client.clean_store()
+        assert result.deleted == 2
+        assert "Permission denied" in result.warnings[0]
