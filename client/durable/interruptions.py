@@ -7,6 +7,8 @@
 A replay sets its timers again, and they would start over. So each timer that encloses a durable
 call is named after that call, and is fired early if the stored one of that name is over. The
 library that set it then cancels the call as it did the first time; nothing here knows how.
+That name is a guess, which a deploy can change, so a limit that starts over causes a warning. The
+timer of a `run.timeout` is *declared*: it brings its own name (see `time_limits`).
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import NamedTuple, NoReturn
 
 from timeball.client.durable import branches
 from timeball.client.durable.branches import Task, Timer
-from timeball.client.durable.calls import DurableCall, digest_of
+from timeball.client.durable.calls import DeadlineCall, DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.introspection import is_in_finally
 from timeball.client.durable.raised import how_to_run_again
@@ -29,14 +31,17 @@ from timeball.client.handlers.context import ExecutionCancelled, ExecutionContex
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
-_CANCELLED, _DEADLINE, _EXPIRED = "$cancelled-", "$deadline-", "$expired-"
+CANCELLED, DEADLINE, EXPIRED = "$cancelled-", "$deadline-", "$expired-"
 _NAMES_PER_VALUE = 50
 WHY = "the job was cancelled"
+CRASH_NOTE = "follows a crash"
+"""In the notes of a context whose previous attempt has lost its worker."""
+_USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
 
 
 class _Cancellation(NamedTuple):
     call: DurableCall
-    task: Task
+    task: object
     tick: int
 
 
@@ -50,6 +55,8 @@ class Interruptions:
         """The async calls that have no outcome yet, by name."""
         self.on_expiry: Callable[[str, bool], None] = lambda *_: None
         """Gets the name of the fact that a timer has fired, and whether that is new."""
+        self.declared: dict[Timer, None] = {}
+        """The timers of the open blocks of `run.timeout`."""
         self._alarms: list[asyncio.TimerHandle] = []
         self.rewind()
 
@@ -60,10 +67,10 @@ class Interruptions:
         self._expired: dict[str, list[str]] = {}
         """The timers that a replay has yet to fire, in order, with the calls that wait for them."""
         for name, stored in self._table.stored.items():
-            if name.startswith(_CANCELLED):
+            if name.startswith(CANCELLED):
                 self.cancelled.update(dict.fromkeys(stored.value, name))
-            elif name.startswith(_EXPIRED):
-                self._expired[name.removeprefix(_EXPIRED)] = stored.value
+            elif name.startswith(EXPIRED):
+                self._expired[name.removeprefix(EXPIRED)] = stored.value
         self.unreached = set(self.cancelled)
         """The calls that an earlier run has cancelled, and this one has not made yet."""
         self._overtaken = Counter(name for names in self._expired.values() for name in names)
@@ -72,6 +79,12 @@ class Interruptions:
         self._named: Counter[str] = Counter()
         self._new_cancellations: list[_Cancellation] = []
         self._new_expiries: dict[str, list[str]] = {}
+        self._delivered = dict(self._table.stored)
+        self.unfound = {name for name in self._delivered if name.startswith(DEADLINE)}
+        """The stored deadlines that no limit of this run has claimed."""
+        self._resumed: set[str] = set()
+        """The timers without a stored deadline that have enclosed a replayed outcome."""
+        self._has_warned = False
 
     def close(self) -> None:
         """Cancel the alarms; the handler has ended."""
@@ -80,8 +93,8 @@ class Interruptions:
 
     # --- recording ---------------------------------------------------------------------------
 
-    def note_cancelled(self, call: DurableCall, task: Task) -> None:
-        """Record that a call has ended with a cancellation."""
+    def note_cancelled(self, call: DurableCall, task: object) -> None:
+        """Record that a call of an asyncio task or a thread has ended with a cancellation."""
         if call.name not in self.cancelled:
             self.cancelled[call.name] = ""
             self._new_cancellations.append(_Cancellation(call, task, next(TICKS)))
@@ -101,6 +114,13 @@ class Interruptions:
             self._new_expiries[timer.name] = enclosed
             self.on_expiry(expiry_of(timer), True)
 
+    def note_expired(self, timer: str) -> None:
+        """Record that a declared limit has expired without its timer."""
+        if self.must_expire(timer):
+            self._overtaken.subtract(self._expired.pop(timer))
+        else:
+            self._new_expiries[timer] = []
+
     def queue_facts(self, branch: object, has_open_errors: bool) -> None:
         """Queue what `branch` goes on from; None stands for a suspension.
 
@@ -119,23 +139,21 @@ class Interruptions:
                 calls = due[start : start + _NAMES_PER_VALUE]
                 receives = [call.name for call in calls if call.kind == "receive"]
                 names = [call.name for call in calls]
-                self._table.add_value_fact(_CANCELLED + digest_of(names[0]), names, drop=receives)
+                self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=receives)
         while self._new_expiries:
             enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
             others = [name for name in enclosed if name not in self.cancelled]
-            self._table.add_value_fact(_EXPIRED + timer, others)
+            self._table.add_value_fact(EXPIRED + timer, others)
 
     def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
         names = []
         for timer in timers:
-            if (stored := self._table.stored.get(_DEADLINE + timer.name)) and is_interrupted(
-                stored
-            ):
+            if (stored := self._table.stored.get(DEADLINE + timer.name)) and is_interrupted(stored):
                 continue
             left_s = timer.when - timer.task.get_loop().time()
             left_ms = math.ceil(min(1_000 * left_s, MAX_DELAY_MS))
-            names.append(_DEADLINE + timer.name)
+            names.append(DEADLINE + timer.name)
             # As a receive that times out, it begins again when a dead letter is replayed.
             self._table.add_fact(
                 names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0)
@@ -144,24 +162,71 @@ class Interruptions:
 
     # --- replaying ---------------------------------------------------------------------------
 
-    def timers_around(self, name: str, task: Task) -> list[Timer]:
-        """Return the live timers that enclose a call. Those that have no name get one."""
+    def timers_around(self, name: str, task: Task, winner: str = "") -> list[Timer]:
+        """Return the live timers that enclose a call. Those that have no name get one.
+
+        Release 0.13 named them after the `winner` of a replayed `first`, which its facts keep.
+        """
         timers = branches.timers_around(task)
         for timer in timers:
             if not timer.name:
-                self._name(timer, name)
+                old = self._next_name(timer, winner)[1] if winner else ""
+                is_old = DEADLINE + old in self._delivered or self.must_expire(old)
+                self._name(timer, winner if is_old else name)
         return timers
 
-    def _name(self, timer: Timer, call: str) -> None:
+    def _next_name(self, timer: Timer, call: str) -> tuple[str, str]:
         key = f"{call}/{getattr(timer.callback, '__name__', '')}"
+        return key, digest_of(f"{key}/{self._named[key] + 1}")
+
+    def _name(self, timer: Timer, call: str) -> None:
+        key, timer.name = self._next_name(timer, call)
         self._named[key] += 1
-        timer.name = digest_of(f"{key}/{self._named[key]}")
-        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        self.unfound.discard(DEADLINE + timer.name)
+        deadline = self._table.stored.get(DEADLINE + timer.name)
         if timer.name in self._expired:
             self._to_fire[timer] = call
         elif deadline is not None and deadline.remaining_ms:
             alarm = timer.task.get_loop().call_later(deadline.remaining_ms / 1_000, timer.expire)
             self._alarms.append(alarm)
+
+    def warn_if_started_over(self, name: str, timers: Iterable[Timer]) -> None:
+        """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
+        delivered = self._delivered.get(name)
+        for timer in timers:
+            is_stored = DEADLINE + timer.name in self._delivered or self.must_expire(timer.name)
+            if is_stored or timer in self.declared or name in self.cancelled:
+                continue
+            if delivered is None:
+                is_first = len(self._table.stored) == len(self._delivered)
+                may_be_repeated = is_first and CRASH_NOTE in self._context.notes
+                if (timer.name in self._resumed or may_be_repeated) and not self._has_warned:
+                    self._has_warned = True
+                    what = f"a time limit of asyncio or anyio around {name!r} starts over"
+                    self._context.warn(f"{what} in this run. {_USE_STORED}")
+            elif delivered.status == "pending":  # as in a replayed dead letter
+                self._resumed.discard(timer.name)
+            else:
+                self._resumed.add(timer.name)
+
+    def warn_of_unfound(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        if any(name in self._table.stored for name in self.unfound):
+            self._context.warn(
+                "a replay did not find a time limit that an earlier run had stored, so that limit "
+                "is gone or has started over. A limit of asyncio or anyio is lost if the first "
+                f"call in its block, or the version of Python, changes. {_USE_STORED}"
+            )
+
+    def must_expire(self, timer: str) -> bool:
+        """Whether a timer has fired in an earlier run, and not yet in this one."""
+        return timer in self._expired
+
+    def is_in_time(self, name: str, timer: str) -> bool:
+        """Whether a replay gives a call its outcome before that timer fires."""
+        is_interrupted = name in self.cancelled or self._overtaken[name] > 0
+        has_end = (stored := self._table.stored.get(name)) is not None and stored.end_ms > 0
+        return has_end and not is_interrupted and self.ended_before(name, timer)
 
     def is_held(self, calls: Sequence[DurableCall], timers: Iterable[Timer]) -> bool:
         """Whether a call, or the calls of one `first`, must wait for an interruption."""
@@ -169,17 +234,17 @@ class Interruptions:
             call.name in self.cancelled or self._overtaken[call.name] > 0 for call in calls
         ):
             return True
-        over = filter(self._is_over, timers)
-        return any(not any(self._ended_before(call, timer) for call in calls) for timer in over)
+        over = [timer.name for timer in timers if self._is_over(timer)]
+        return any(not any(self.ended_before(call.name, each) for call in calls) for each in over)
 
     def _is_over(self, timer: Timer) -> bool:
-        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        deadline = self._table.stored.get(DEADLINE + timer.name)
         has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
         return timer.is_live and (has_passed or timer.name in self._expired)
 
-    def _ended_before(self, call: DurableCall, timer: Timer) -> bool:
+    def ended_before(self, name: str, timer: str) -> bool:
         """A message may have come after the deadline, while no worker had the execution."""
-        stored, deadline = map(self._table.stored.get, (call.name, _DEADLINE + timer.name))
+        stored, deadline = map(self._table.stored.get, (name, DEADLINE + timer))
         if stored is not None and stored.kind != "value" and deadline and deadline.end_ms:
             return stored.end_ms <= deadline.end_ms
         return stored is not None and stored.status != "pending"
@@ -190,14 +255,14 @@ class Interruptions:
 
     def end_of(self, timer: Timer) -> tuple[int, int]:
         """Return when a timer that is over has ended, and its place among those that have fired."""
-        facts = [self._table.stored.get(prefix + timer.name) for prefix in (_DEADLINE, _EXPIRED)]
+        facts = [self._table.stored.get(prefix + timer.name) for prefix in (DEADLINE, EXPIRED)]
         end_ms = min(fact.end_ms for fact in facts if fact is not None)
         return end_ms, [*self._expired, timer.name].index(timer.name)
 
     def time_left_s(self, timer: Timer) -> float:
         """Return an upper limit of the time until a timer fires by itself or by its alarm."""
         left_s = timer.when - timer.task.get_loop().time()
-        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        deadline = self._table.stored.get(DEADLINE + timer.name)
         return min(left_s, ((deadline and deadline.remaining_ms) or math.inf) / 1_000)
 
     def give_up(self, held: Sequence[str]) -> CheckpointError | None:
@@ -214,7 +279,7 @@ class Interruptions:
         for timer, call in self._to_fire.items():
             if not (timer.is_live or self._expired[timer.name]):
                 what = f"a time limit around the durable call {call!r} expired"
-                return self._error(what, _EXPIRED + timer.name)
+                return self._error(what, EXPIRED + timer.name)
         return None
 
     def _error(self, what: str, fact: str) -> CheckpointError:
@@ -266,7 +331,9 @@ class Cleanup:
 
     def stops(self, calls: Sequence[DurableCall]) -> bool:
         """Whether a call, or the calls of one `first`, must end with the cancellation."""
-        return self.is_due and any(self._stops(call.name) for call in calls)
+        if not self.is_due or isinstance(calls[0], DeadlineCall):
+            return False
+        return any(self._stops(call.name) for call in calls)
 
     def _stops(self, name: str) -> bool:
         stored = self._table.stored.get(name)
@@ -280,7 +347,7 @@ class Cleanup:
 
 def expiry_of(timer: Timer) -> str:
     """Return the name of the fact that a timer has fired."""
-    return _EXPIRED + timer.name
+    return EXPIRED + timer.name
 
 
 def is_interrupted(stored: Checkpoint) -> bool:

@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn, TypeVar
 
@@ -24,6 +25,7 @@ from timeball.client.durable.branches import current_branch, is_alone
 from timeball.client.durable.calls import (
     CALLS,
     Awaited,
+    DeadlineCall,
     DurableCall,
     Fields,
     ReceiveCall,
@@ -31,19 +33,19 @@ from timeball.client.durable.calls import (
 )
 from timeball.client.durable.checkpoint_values import is_raised, warn_if_sensitive
 from timeball.client.durable.decision import Decision
+from timeball.client.durable.error_writer import ErrorWriter
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.interruptions import Cleanup, Interruptions
-from timeball.client.durable.names import Changes, Names, checked_name, tried_marker
+from timeball.client.durable.interruptions import CANCELLED, Cleanup, Interruptions
+from timeball.client.durable.names import Changes, Names, checked_name
 from timeball.client.durable.raised import (
     KINDS_WITH_EFFECTS,
     Raised,
     Reactions,
     decode_error,
-    encode_error,
-    marker_of,
 )
 from timeball.client.durable.table import CheckpointTable, copied
-from timeball.client.durable.waits import Waits
+from timeball.client.durable.time_limits import Expired, TimeLimit, TimeLimits
+from timeball.client.durable.waits import FULL_QUEUE_MS, Waits
 from timeball.client.durable.writers import Writer, writer_over
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, masker_of
@@ -58,6 +60,7 @@ from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointKind, Suspension
 from timeball.client.tasks.schedules import django_transactions
+from timeball.client.times import Duration
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
 
@@ -89,12 +92,7 @@ class DurableRun:
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
         self._lock = threading.Lock()
         self._unawaited: dict[str, None] = {}
-        self._hashes: dict[str, int] = {}
-        """Those of the calls that have raised, by name."""
-        self._used_keys: set[str] = set()
-        self._has_marked = False
-        self._can_resume = True
-        """False once an error is stored that a resumption could not raise again."""
+        self._errors = ErrorWriter(context, decision, self._table, self._waits)
         self._begin()
 
     def _begin(self) -> None:
@@ -105,6 +103,10 @@ class DurableRun:
         self._reactions = Reactions(self._table.stored)
         self._changes = Changes(self._context, self._table)
         self._cleanup = Cleanup(self._context, self._table)
+        create = partial(self._finish, then=_go_on)
+        self._limits = TimeLimits(
+            self._writer, self._table, self._decision, self._interruptions, self._waits, create
+        )
 
     # --- called by the handler ---------------------------------------------------------------
 
@@ -121,7 +123,9 @@ class DurableRun:
         branch = current_branch(blocking or current_loop() is None)
         with self._lock:
             try:
-                call.name = self._names.number(call, branch, self._has_stored_end)
+                surplus = self._limits.name_if_surplus()
+                call.name = surplus or self._names.number(call, branch, self._has_stored_end)
+                self._limits.made.add(call.name)
                 self._changes.note_call(call)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
@@ -161,6 +165,11 @@ class DurableRun:
 
         return Awaited(start, partial(self._forgotten, names[0]))
 
+    def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
+        """Return the context manager of a stored time limit."""
+        self.refuse_in_checkpoint(f"timeout {checked_name(name)!r}")
+        return TimeLimit(self._limits, checked_name(name), duration)
+
     def _check_form(self, method: str, blocking: bool) -> None:
         loop = current_loop()
         if blocking and loop is not None and not self._writer.may_block_loop:
@@ -178,7 +187,7 @@ class DurableRun:
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
-        self._used_keys.add(name)
+        self._errors.used_keys.add(name)
         return self._table.key_of(name)
 
     def restart(self, value: Any, value_type: Any) -> NoReturn:
@@ -201,6 +210,7 @@ class DurableRun:
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
+        self._interruptions.queue_facts(None, has_open_errors=False)
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 
@@ -216,6 +226,7 @@ class DurableRun:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
         if self._cleanup.is_due and not self._cleanup.has_begun:
             self._cleanup.raise_now(current_loop() is None)
+        snooze.delay_ms = self._limits.before_snooze(snooze.delay_ms)
         self._decision.expect(snooze)
 
     def refuse_in_checkpoint(self, what: str) -> None:
@@ -253,6 +264,7 @@ class DurableRun:
         """Let the checkpoints and items that the handler has left in flight be stored."""
         self._decision.end()
         await self._waits.drain()
+        await self._return_messages(False)
         self._table.streams.close()
         with suppress(Exception):  # `end` looks at what is left
             await self._table.streams.flush(False)
@@ -261,6 +273,8 @@ class DurableRun:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
         self._decision.end()
         self._interruptions.close()
+        if current_loop() is None or self._writer.may_block_loop:
+            run_sync(self._return_messages(True))
         outcome = self._table.streams.end(outcome)
         if isinstance(outcome, Snooze):
             self._decision.expect(outcome)
@@ -281,6 +295,16 @@ class DurableRun:
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
         self._raised = Raised(self._context)
         return Suspended()
+
+    async def _return_messages(self, blocking: bool) -> None:
+        """A restart drops all receives, also a cancelled one that has taken a message since."""
+        restart = self.suspension
+        if restart is not None and restart.restart and self._table.has_queued(CANCELLED):
+            # Until the receives are withdrawn, the run only suspends, and so is replayed.
+            self._decision.suspend(later := self._decision.report(delay_ms=FULL_QUEUE_MS), restart)
+            with suppress(Exception, Suspended):
+                if await self._table.store_facts(blocking):
+                    self._decision.suspend(restart, later)
 
     def _end_cleanup(self) -> None:
         if self._cleanup.has_begun and not self._context.is_interrupted:
@@ -313,7 +337,7 @@ class DurableRun:
             if not isinstance(call, ReceiveCall):
                 self._decision.fail(error)
             mismatch = error  # the sender's mistake, which the task may handle
-        await self._raise_unless_skipped(call, mismatch, blocking)
+        await self._errors.raise_unless_skipped(call, mismatch, blocking)
         return await self._perform(call.next_message(), blocking)
 
     async def _first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
@@ -322,6 +346,8 @@ class DurableRun:
         if winner is None:
             await self._finish(calls, blocking, then=self._choose_winner)
             winner = next(call for call in calls if _winner_marker(call) in stored)
+        elif not blocking and (task := asyncio.current_task()) is not None:
+            self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
         return winner.given_name, await self._perform(winner, blocking)
 
     async def _choose_winner(self, calls: Sequence[DurableCall], blocking: bool) -> None:
@@ -360,6 +386,8 @@ class DurableRun:
         is_cancelled = False
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
+            interruptions.warn_if_started_over(calls[0].name, timers)
+            await self._limits.raise_if_late(calls, task)
             if task is not None and interruptions.is_held(calls, timers):
                 await self._waits.hold(calls, task)
             if is_cancelled := self._cleanup.stops(calls):
@@ -368,6 +396,7 @@ class DurableRun:
                 await self._waits.until_cancelled(calls, task, self._cleanup)
             if is_new := not any(table.is_settled(call.name) for call in calls):
                 await self._settle_or_raise(calls, task, may_stay=then is None)
+                await self._limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)
             if then is None:
@@ -396,33 +425,14 @@ class DurableRun:
     ) -> None:
         self._names.note_unfinished(call)
         if call.name not in self._table.stored and isinstance(error, Exception):
-            self._hashes[call.name] = call.call_hash
+            self._errors.hashes[call.name] = call.call_hash
             self._raised.add(call.name, error, task or current_branch(True))
+        elif isinstance(error, Expired):
+            self._interruptions.note_cancelled(call, task or current_branch(True))
         elif (
             task and isinstance(error, asyncio.CancelledError) and not self._context.is_interrupted
         ):
             self._interruptions.note_cancelled(call, task)
-
-    async def _mark_tried(self, call: DurableCall, blocking: bool) -> None:
-        """A retry may have another item in this place, which would get the same key."""
-        if call.call_hash and call.name in self._used_keys:
-            with suppress(Exception):  # the call's own error matters more
-                marker = tried_marker(call.name)
-                await self._table.write_value(marker, call.name, blocking, call.call_hash)
-
-    async def _raise_unless_skipped(
-        self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool
-    ) -> None:
-        """Listen for an operator's request to skip a message, without waiting for it."""
-        skip = call.skip_request()
-        if (request := self._table.stored.get(skip.name)) is None:
-            request = await self._waits.poll(skip, blocking)
-        if request is None or request.status != "done":
-            raise CheckpointMismatch(
-                f"{mismatch}. Make the type accept it, or catch CheckpointMismatch. To receive the "
-                "next message instead, replay the execution if it is dead, and then run: timeball "
-                f"execution send {self._context.execution_id} {skip.given_name}"
-            )
 
     def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
         try:
@@ -432,44 +442,6 @@ class DurableRun:
         self._raised.stored[call.name] = error
         self._names.note_unfinished(call)
         raise error
-
-    async def _store_error(self, name: str, error: Exception, blocking: bool) -> None:
-        if name in self._raised.stored:  # by another branch
-            return
-        record = encode_error(error, self._context)
-        stored = await self._table.write_value(name, record, blocking, self._hashes.get(name, 0))
-        if stored is None:
-            await self._waits.leave(name, blocking)
-        if not is_raised(stored.value):  # the error came from its first write
-            self._decision.fail(
-                CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")
-            )
-        if "state" not in record:
-            self._can_resume = False
-            self._waits.wake_parked()  # those that wait for a handover
-            log.warning(
-                "execution %s goes on after checkpoint %r has raised an error that cannot be "
-                "rebuilt, so it will fail if it has to resume; catch the error inside the function",
-                self._context.execution_id,
-                name,
-            )
-        self._decision.raise_if_stopped(blocking)
-
-    async def _mark_error(self, name: str, blocking: bool) -> None:
-        if (marker := marker_of(name)) in self._table.stored:
-            return
-        if await self._table.write_value(marker, name, blocking) is None:
-            await self._waits.leave(marker, blocking)
-        self._decision.raise_if_stopped(blocking)
-        if not self._has_marked:
-            self._has_marked = True
-            log.warning(
-                "execution %s goes on although checkpoint %r has raised in another branch. That "
-                "error is not stored, so its function may run again; if this branch undoes steps "
-                "because of it, move those calls to where the error is caught",
-                self._context.execution_id,
-                name,
-            )
 
     def _refuse_other_path(self) -> None:
         """The handler is at its end, so it has made all the calls that it is going to."""
@@ -483,6 +455,7 @@ class DurableRun:
         # A branch may be cancelled before it has caught up.
         if not (self._interruptions.unreached or self._cleanup.is_due):
             self._changes.warn_of_unreached()
+            self._interruptions.warn_of_unfound()
             self._table.streams.end_replay()
 
     def _has_stored_end(self, name: str) -> bool:
@@ -491,9 +464,7 @@ class DurableRun:
 
     def _queue_last_facts(self) -> None:
         """A branch may have caught an error and ended, so that no further call stores it."""
-        for name, error in self._raised.caught().items():
-            if "state" in (record := encode_error(error, self._context)):
-                self._table.add_fact(name, "value", self._hashes.get(name, 0), value=record)
+        self._errors.queue_caught(self._raised)
         self._queue_interruptions(None)
 
     def _queue_interruptions(self, branch: object) -> None:
@@ -509,7 +480,7 @@ class DurableRun:
             await self._settle(calls, task, may_stay)
         except Exception:
             if not (self._decision.is_made or self._context.is_interrupted):
-                await self._mark_tried(calls[0], task is None)
+                await self._errors.mark_tried(calls[0], task is None)
                 await self._waits.take_turn(calls[0].name, task, is_new=True)
             raise
 
@@ -526,7 +497,7 @@ class DurableRun:
             if task is not None:
                 await asyncio.sleep(0)  # a cancellation that is due comes before the effect
                 self._waits.add_branch(task)
-            await self._raised.store(self._store_error, self._mark_error, blocking)
+            await self._errors.store(self._raised, blocking)
             self._queue_interruptions(branch)
             if task is not None and call.kind != "value":
                 timers = self._interruptions.timers_around(call.name, task)
@@ -536,7 +507,7 @@ class DurableRun:
             for each in calls:
                 if each.name not in table.stored:
                     await self._store(each, blocking)
-                if table.is_settled(each.name):
+                if table.is_settled(each.name) or isinstance(each, DeadlineCall):
                     return
         finally:
             self._waits.add_in_flight(-1)
@@ -547,7 +518,8 @@ class DurableRun:
         ):
             await self._waits.stay(call, stored, called_s)
         else:
-            await self._waits.until_settled(calls, blocking)
+            deadlines = self._limits.deadlines_to_wait_for(task)
+            await self._waits.until_settled([*calls, *deadlines], blocking)
 
     async def _store(self, call: DurableCall, blocking: bool) -> None:
         """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
@@ -564,7 +536,7 @@ class DurableRun:
 
     def _should_hand_over(self, blocking: bool) -> bool:
         """A handover must not discard all work so far, an error or an open transaction."""
-        if not (self._table.stored and self._can_resume):
+        if not (self._table.stored and self._errors.can_resume):
             return False
         if not (self._table.is_short or self._writer.is_handing_over()):
             return False
@@ -590,6 +562,10 @@ class DurableRun:
         if name in self._unawaited:
             message = f"the durable call {name!r} was never awaited; add `await`"
             self._decision.record(CheckpointError(message))
+
+
+async def _go_on(_calls: Sequence[DurableCall], _blocking: bool) -> None:
+    """A new deadline has no outcome that would take a turn."""
 
 
 def _winner_marker(call: DurableCall) -> str:

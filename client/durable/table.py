@@ -161,6 +161,10 @@ class CheckpointTable:
         """Queue a value, whose write removes the checkpoints in `drop`."""
         self.add_fact(name, "value", value=value, drop=list(drop) or None)
 
+    def has_queued(self, prefix: str) -> bool:
+        """Whether a fact whose name starts like this is queued."""
+        return any(name.startswith(prefix) for name in list(self._due))
+
     def collect_facts(self) -> bool:
         """Queue the work that the handler has started. Return whether anything is queued."""
         enqueues = self._context.started_work

@@ -42,7 +42,7 @@ log = logging.getLogger("timeball.worker")
 MAX_STAY_MS = 3_000
 """The longest sleep that may keep its slot."""
 _FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
-_FULL_QUEUE_MS = 1_000
+FULL_QUEUE_MS = 1_000
 """How long a run suspends if there is no room for a write, so that its slot can make room."""
 _PROMPT_CHECKS = 8
 """Loop iterations in which branches may come to rest before they are checked by a timer."""
@@ -258,7 +258,7 @@ class Waits:
                 await self._park([call.name], 1_000 * left_s)
         finally:
             self._staying -= 1
-        self._record(self._record_end(call, due_s - clock()))
+        self.record(self._record_end(call, due_s - clock()))
         self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
 
     async def _record_end(self, call: DurableCall, after_s: float) -> None:
@@ -267,7 +267,8 @@ class Waits:
         with suppress(Exception, Suspended):
             await self._table.write(call, call.poll(), False)
 
-    def _record(self, writing: Coroutine[Any, Any, None]) -> None:
+    def record(self, writing: Coroutine[Any, Any, None]) -> None:
+        """Run a write that no call waits for. A suspension or an outcome does."""
         self.add_in_flight(1)
         task = asyncio.Task(writing)  # `create_task` would make it one of the handler's branches
         self._recording.add(task)
@@ -343,7 +344,7 @@ class Waits:
             return partial(self._suspend, roots, timers)
         if (timer := self._due_timer(timers)) is not None:
             is_ready = is_resting or not self._is_working_within(timer)
-            return partial(self._expire, timer) if is_ready else None
+            return partial(self.expire, timer) if is_ready else None
         turns, expiries = self.turns, list(map(expiry_of, timers))
         if turns.waiting or any(map(turns.has_place, expiries)):
             self._limit_patience(asyncio.get_running_loop())
@@ -355,7 +356,8 @@ class Waits:
             return partial(self._cancel, roots)
         if not self._held:
             return partial(self._suspend, roots, timers)
-        may_end_soon = timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
+        has_timers = any(timer not in self._interruptions.declared for timer in timers)
+        may_end_soon = has_timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
         return None if may_end_soon else self._give_up
 
     def _due_timer(self, timers: list[Timer]) -> Timer | None:
@@ -378,7 +380,8 @@ class Waits:
     def _limit_patience(self, loop: asyncio.AbstractEventLoop) -> None:
         self.turns.limit_patience(loop, map(self._interruptions.time_left_s, self._timers()))
 
-    def _expire(self, timer: Timer) -> None:
+    def expire(self, timer: Timer) -> None:
+        """Fire a timer that is over, and release the calls that were held for it."""
         timer.expire()
         self._wake_held()
 
@@ -405,10 +408,11 @@ class Waits:
         return branches.is_working(enclosed | {timer.task}, self._parked)
 
     def _timers(self) -> list[Timer]:
-        """Return the timers around the parked calls."""
+        """Return the timers around the parked calls, and all that are declared."""
         parked = sorted(self._parked.values(), key=lambda each: min(each.names))
         around = self._interruptions.timers_around
-        return list({timer: None for x in parked for timer in around(min(x.names), x.task)})
+        timers = {timer: None for x in parked for timer in around(min(x.names), x.task)}
+        return [timer for timer in timers | self._interruptions.declared if timer.is_live]
 
     def _waits(self) -> list[str]:
         return [name for each in self._parked.values() if not each.is_held for name in each.names]
@@ -425,7 +429,7 @@ class Waits:
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
             order.queue_facts()
         if self._table.collect_facts() and not self._table.is_refused:
-            self._record(self._store_last_facts())
+            self.record(self._store_last_facts())
             return
         for future in [*roots, *self._parked]:
             future.cancel("the execution suspends")
@@ -463,11 +467,11 @@ class Waits:
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
-            return self._decision.report(delay_ms=_FULL_QUEUE_MS if self._table.is_refused else 0)
+            return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
         if all(name in self._table.stored for name in names):
             self.on_suspending()
             return self._decision.report(waiting_for=names)
-        return self._decision.report(delay_ms=_FULL_QUEUE_MS)
+        return self._decision.report(delay_ms=FULL_QUEUE_MS)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -99,6 +99,7 @@ class Durable(Protocol):
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
     @property
     def scopes(self) -> OpenScopes: ...
+    def timeout(self, name: str, duration: Duration | datetime) -> Any: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
     def key_of(self, name: str) -> str: ...
@@ -229,6 +230,21 @@ class DurableMethods:
         """
         winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
         return winner
+
+    def timeout(
+        self, name: str, duration_ms: Duration | datetime, /
+    ) -> AbstractAsyncContextManager[None]:
+        """Limit an `async with` block to milliseconds or a timedelta, or until a datetime.
+
+        The deadline is stored under `name` when the block is first entered, so suspensions,
+        crashes, retries and deploys do not move it. When it passes, the block is cancelled. A
+        `receive` in it then takes no message, but a child or a plain function goes on.
+
+        Raises:
+            BlockTimeout: The block has not finished in time. This is a `TimeoutError`.
+        """
+        limit: AbstractAsyncContextManager[None] = self.start_durable().timeout(name, duration_ms)
+        return limit
 
     def write(self, stream: str, value: Any, /, *, value_type: Any = None) -> None:
         """Append an item to a stream, which `job.stream` reads. It needs no `await`.
@@ -409,6 +425,16 @@ class BlockingCalls:
             calls = list(waits())
         winner: tuple[str, Any] = self._durable.first(calls, True)
         return winner
+
+    def timeout(
+        self, name: str, duration_ms: Duration | datetime, /
+    ) -> AbstractContextManager[None]:
+        """Like `ExecutionContext.timeout`, for a `with` block.
+
+        A thread cannot be interrupted, so the limit ends a wait, or the block's next durable call.
+        """
+        limit: AbstractContextManager[None] = self._durable.timeout(name, duration_ms)
+        return limit
 
 
 @contextmanager

@@ -17,6 +17,7 @@ import asyncio
 import logging
 from typing import NamedTuple, Protocol
 
+from timeball.client.durable.interruptions import CRASH_NOTE
 from timeball.client.messages import Claimed
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import Lease
@@ -73,6 +74,8 @@ class Admission:
         for lease in leases:
             delivery = lease.delivery
             count = expiries.get(delivery.token, 0)
+            if count:
+                lease.context.notes[CRASH_NOTE] = True
             if count and delivery.token not in claimed.repeated_expiries:
                 lost = delivery.attempt - 1
                 log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)

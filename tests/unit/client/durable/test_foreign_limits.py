@@ -1,0 +1,146 @@
+"""The limits of asyncio and anyio lose no message, and never start over silently."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from support.tasks.replays import HOUR, MINUTE, started
+from support.tasks.time_limits import LIMITS, expires
+from timeball.client import current_execution, task
+
+SECOND = timedelta(seconds=1)
+
+
+async def add_up(run, limit, in_first=False):
+    total = run.restart_value(int, 0)
+
+    async def add():
+        nonlocal total
+        if in_first:
+            total += (await run.first(run.receive("other"), run.receive("amount")))[1]
+        else:
+            total += await run.receive("amount")
+
+    await expires(limit, 60, add)
+    if total % 2:
+        return total
+    run.restart(total)
+
+
+async def stored_limit(seconds, body):
+    async with current_execution().timeout("limit", seconds * SECOND):
+        await body()
+
+
+async def total_with_a_late_message(execution):
+    await execution.cluster.advance(seconds=1)
+    await execution.client.pause_queue("default")
+    await execution.cluster.advance(minutes=2)
+    await execution.send("amount", 100)
+    await execution.client.resume_queue("default")
+    await execution.cluster.advance(seconds=10)
+    await execution.send("amount", 1)
+    return await execution.result()
+
+
+@pytest.mark.parametrize("limit", [*LIMITS, stored_limit])
+@pytest.mark.parametrize("in_first", [False, True])
+async def test_a_restart_keeps_the_message_of_a_receive_that_has_timed_out(limit, in_first):
+    async with started(lambda run: add_up(run, limit, in_first)) as execution:
+        assert await total_with_a_late_message(execution) == 101
+
+
+@pytest.mark.parametrize("has_loop", [False, True])
+async def test_a_restart_of_a_plain_task_keeps_a_late_message(has_loop):
+    @task
+    def plain() -> int:
+        run = current_execution()
+        if has_loop:
+            return asyncio.run(add_up(run, stored_limit))
+        total = run.restart_value(int, 0)
+        with suppress(TimeoutError), run.sync.timeout("limit", MINUTE):
+            total += run.sync.receive("amount")
+        return total if total % 2 else run.restart(total)
+
+    async with started(plain) as execution:
+        assert await total_with_a_late_message(execution) == 101
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+async def test_a_limit_holds_whichever_wait_of_first_wins(limit):
+    async def body(run):
+        async def sign():
+            await run.first(run.receive("a"), run.receive("b"))
+            await run.receive("signature")
+
+        is_late = await expires(limit, 24 * 3_600, sign)
+        await run.sleep("pause", MINUTE)
+        return is_late
+
+    async with started(body) as execution:
+        await execution.cluster.advance(hours=16)
+        await execution.send("b")
+        assert await execution.result() is True
+        assert execution.elapsed < 24 * HOUR + 2 * MINUTE
+        assert not (await execution.view()).warnings
+
+
+@pytest.mark.parametrize("change", ["added call", "added wait", "other timer", "removed"])
+async def test_a_limit_that_a_replay_does_not_find_again_is_warned_of(change):
+    async def body(run):
+        is_deployed = execution.elapsed > MINUTE
+
+        async def sign():
+            if is_deployed and change == "added call":
+                await run.checkpoint("added", asyncio.sleep, 0)
+            if is_deployed and change == "added wait":
+                await run.sleep("added", MINUTE)
+            await run.receive("signature")
+
+        if is_deployed and change == "removed":
+            return await sign()
+        # Python 3.12 has changed the callback of the timer of `wait_for`.
+        limit = LIMITS[-1] if is_deployed and change == "other timer" else LIMITS[0]
+        return await expires(limit, 3_600, sign)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(minutes=30)
+        await execution.send("signature")
+        await execution.result()
+        warnings = (await execution.view()).warnings
+    assert any("did not find" in each and "run.timeout" in each for each in warnings)
+
+
+@pytest.mark.parametrize("crashes_in", [0, 2, None])
+async def test_a_limit_around_checkpoints_that_starts_over_is_warned_of(crashes_in):
+    crashes = []
+
+    async def step(number: int) -> None:
+        await asyncio.sleep(10)
+        if number == crashes_in and not crashes:
+            crashes.append(number)
+            current_execution().lose("its worker has died")
+
+    async def body(run):
+        async with asyncio.timeout(45):
+            for number in range(4):
+                await run.checkpoint(f"step {number}", step, number)
+        await run.sleep("pause", HOUR)
+
+    async with started(body) as execution:
+        await execution.result()
+        warnings = (await execution.view()).warnings
+    assert ["starts over" in each for each in warnings] == [True] * len(crashes)
+
+
+async def test_a_retry_gets_a_new_limit_around_its_checkpoint_without_a_warning():
+    async def body(run):
+        await run.checkpoint("before", asyncio.sleep, 0)
+        slow = run.checkpoint("slow", lambda: asyncio.sleep(60 if run.attempt == 1 else 20))
+        await asyncio.wait_for(slow, 30)
+
+    async with started(body) as execution:
+        await execution.result()
+        assert not (await execution.view()).warnings
