@@ -144,7 +144,10 @@ class Dispatcher:
             scheduler.workers.heard(execution.latest.worker, execution.job.queue, 0)
             may_clean_up = execution.cancel_requested and (execution.cleans_up or not buffered)
             if may_clean_up and may_run_on(execution, scheduler.now_ms()):
-                return Heartbeat("extended", beat.lease_remaining_ms, beat.instruction)
+                follows = not execution.cleans_up
+                return Heartbeat(
+                    "extended", beat.lease_remaining_ms, beat.instruction, cleans_up=follows
+                )
             if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat
