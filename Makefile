@@ -137,7 +137,8 @@ test-lowest: core-0
 # Quick tests of the client and the node on the newest supported Python, which micromamba installs.
 # Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
 NEWEST := build/newest
-NEWEST_CLIENT_TESTS := api tasks workflows new_syntax.py durable/test_durable_branches.py \
+NEWEST_CLIENT_TESTS := api tasks workflows new_syntax.py \
+	$(addprefix durable/test_,durable_branches.py races.py scopes.py) \
 	$(addprefix worker/test_worker,.py _isolation.py _shared_tasks.py _timeouts.py)
 NEWEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)

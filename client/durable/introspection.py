@@ -9,6 +9,7 @@ tell, and that answer is the safe one: a run stays in its worker longer, or it g
     has_failed           Has a task ended with an error?
     has_ready_callbacks  Has a loop anything to run now?
     has_other_timers     Could a timer of this loop be a time limit?
+    waits_for_threads    Is a thread only waiting for other threads, or for work from its pool?
     is_in_finally        Is the calling code of a handler cleaning up?
 
 A future that a done callback holds is a *join*, as in `gather`, `shield` and any task group.
@@ -22,6 +23,7 @@ import functools
 import gc
 import linecache
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -45,11 +47,13 @@ def is_working(
     passive: Collection[Task],
     family: Iterable[Task],
     has_timer: Callable[[Task], bool],
+    waiting_threads: int = 0,
 ) -> bool:
     """Whether any of these tasks, or a task that they wait for, needs more than `parked`.
 
     A task in `passive` rests whatever it waits for. `family` has all that they could wait for.
-    A wait that is not recognised counts as work.
+    Up to `waiting_threads` calls in an executor count as resting. A wait that is not
+    recognised counts as work.
     """
     joined = functools.cache(lambda: _joins(family))
     pending: list[Future] = list(tasks)
@@ -61,7 +65,9 @@ def is_working(
         if future in seen or future.done() or future in parked:
             continue
         seen.add(future)
-        if not isinstance(future, asyncio.Task):
+        if waiting_threads and _is_in_executor(future):
+            waiting_threads -= 1
+        elif not isinstance(future, asyncio.Task):
             members = getattr(future, "_children", None) or joined().get(future)
             if not members or all(each.done() for each in members) or _has_others(members, future):
                 return True
@@ -114,6 +120,10 @@ def has_other_timers(loop: asyncio.AbstractEventLoop) -> bool:
         return True
     callbacks = (getattr(each, "_callback", None) for each in timers if not each.cancelled())
     return any(not _module_of(each).startswith("timeball.client.durable.") for each in callbacks)
+
+
+def _is_in_executor(future: Future) -> bool:
+    return any(_module_of(each) == "asyncio.futures" for each in _callbacks(future))
 
 
 def _module_of(callback: object) -> str:
@@ -194,6 +204,29 @@ def _entered_by(task: Task) -> Iterator[object]:
 
 
 # --- frames ----------------------------------------------------------------------------------
+
+
+def waits_for_threads(thread: threading.Thread) -> bool:
+    """Whether a thread is in `join`, waits for the futures of a pool, or is a pool's idle worker.
+
+    False if it cannot tell.
+    """
+    frame = sys._current_frames().get(thread.ident or 0)
+    if frame is not None and _place_of(frame) == ("concurrent.futures.thread", "_worker"):
+        queue = frame.f_locals.get("work_queue")
+        return queue is not None and bool(queue.empty())
+    innermost = frame
+    while frame is not None and (place := _place_of(frame))[0] == "threading":
+        if place[1] == "join":
+            return True
+        frame = frame.f_back
+    if frame is None or frame is innermost:
+        return False
+    return _place_of(frame)[0] == "concurrent.futures._base"
+
+
+def _place_of(frame: FrameType) -> tuple[str, str]:
+    return str(frame.f_globals.get("__name__")), frame.f_code.co_name
 
 
 def is_in_finally(on_unknown: Callable[[str], None]) -> bool:
