@@ -19,6 +19,8 @@ PRINTED = {
     "durable-tasks": [
         "charging order 7",
         *["reminding bob"] * 3,
+        "refunding order 7",
+        "refunding order 8",
         "booking flight",
         "cancelling flight",
     ],
