@@ -261,20 +261,17 @@ class BaseClient:
             call = call._replace(request_id=self.new_request_id())
         route = self._route
         transport: Transport = route.transport
-        steps = flow(
-            call,
-            route.policy,
-            self.timeout_ms
-            if timeout_ms is None
-            else max(1, duration_ms(timeout_ms, "timeout_ms")),
-            self.attempt_timeout_ms,
-        )
+        limit_ms = self.timeout_ms
+        if timeout_ms is not None:
+            limit_ms = max(1, duration_ms(timeout_ms, "timeout_ms"))
+        ends_ms = route.policy.now_ms() + limit_ms
+        steps = flow(call, route.policy, limit_ms, self.attempt_timeout_ms)
         try:
             return await transport.drive(steps)
         except InvalidRequest as error:
             if (body := comparing_headers(call.body, error)) is None or body == call.body:
                 raise
-        return await self._call(call._replace(body=body), timeout_ms)
+        return await self._call(call._replace(body=body), max(1, ends_ms - route.policy.now_ms()))
 
 
 def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> HttpCall[T]:

@@ -29,7 +29,7 @@ from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.clients.task_programs import filling_program
 from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
-from support.sim.limits import Limits, Quota
+from support.sim.limits import Limits
 from support.sim.plans import Plan
 from support.sim.run import simulate
 from support.sim.unsafe import unsafe
@@ -169,9 +169,14 @@ OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
     5,
     Fault(QUIET_MS, "lose_responses", LEADER, "", 3_000, 0.5),
-    patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (400,))],
+    patches=[(enqueuers, "MEAN_PAUSE_S", 0.3)],
     shared_enqueues=True,
-    limits=Limits(quotas={"shared-1": Quota(3)}),
+)
+UNANSWERED = Scenario(
+    5,
+    *(Fault(QUIET_MS, "stop", name, "", 3_000) for name in ("n1", "n2", "n3")),
+    patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (1_000,))],
+    shared_enqueues=True,
 )
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
 MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
@@ -231,7 +236,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "merge-keeps-the-due-time": (DEBOUNCE, {"debounce_early"}),
     "outbox-stale-send-is-accepted": (OUTBOX, {"outbox_twice"}),
     "shared-request-is-repeated-under-a-new-id": (ENQUEUES, {"enqueue_twice"}),
-    "job-sent-alone-gets-a-new-time-limit": (ENQUEUES, {"deadline"}),
+    "job-sent-alone-gets-a-new-time-limit": (UNANSWERED, {"deadline"}),
     "task-goes-to-any-claim": (TASKS, {"task"}),
     "child-released-at-first-parent": (WORKFLOWS, {"step_order"}),
     "children-ignore-added-steps": (WORKFLOWS, {"step_outcome"}),

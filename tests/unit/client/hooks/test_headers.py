@@ -21,6 +21,7 @@ from timeball.client import (
     otel,
     task,
 )
+from timeball.client.errors import OutcomeUnknown
 from timeball.client.messages import NewJob
 from timeball.client.testing import VirtualCluster
 
@@ -137,6 +138,18 @@ async def test_an_older_server_gets_a_keyed_job_with_its_headers_but_without_its
     assert first["payload"]["headers"].keys() == {"tenant", "traceparent"}
     assert second["payload"]["headers"] == TENANT
     assert "ignore_headers" not in second["idempotency"]
+
+
+async def test_the_repeat_for_an_older_server_gets_only_the_time_that_is_left(kit):
+    unknown = [{"field": "idempotency.ignore_headers", "detail": "unknown field"}]
+    refusal = kit.Answer(400, {**kit.problem("invalid-request", 400), "errors": unknown})
+    async with kit.peers(1) as [peer]:
+        peer.then("/v1/jobs", refusal, kit.Answer(502, b""))
+        client = Client(peer.url, timeout_ms=100_000, now_ms=lambda: 60_000 * len(peer.seen))
+        async with client:
+            with in_trace(1), pytest.raises(OutcomeUnknown):
+                await leaf.with_options(idempotency_key="k", headers=TENANT).submit(client)
+    assert len(peer.seen) == 2
 
 
 async def test_a_declared_schedule_has_no_headers_of_the_request_that_submits_it(client):
