@@ -7,8 +7,9 @@ import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from fastapi import FastAPI, Header
-from fastapi.responses import FileResponse, Response, StreamingResponse
+from fastapi import FastAPI
+from fastapi.responses import FileResponse, Response
+from sse_starlette import EventSourceResponse
 from tasks import research
 
 from timeball import Discard, TimeballError
@@ -29,29 +30,29 @@ def page() -> FileResponse:
 
 
 @app.post("/research")
-async def start(topic: str) -> str:
-    """Start the agent, and return its job's id."""
-    return (await research.aenqueue(topic)).id
+async def start(topic: str, key: str | None = None) -> str:
+    """Start the agent once for each key, and return its job's id."""
+    return (await research.with_options(idempotency_key=key).aenqueue(topic)).id
 
 
 @app.post("/research/{job_id}/approval")
-async def approve(job_id: str, approved: bool) -> None:
+async def approve(job_id: str, question: str, approved: bool) -> None:
     """Answer the agent's question. A real application checks who owns the job, here and below."""
-    await (await research.ajob(job_id)).send_message("approval", approved)
+    job = await research.ajob(job_id)
+    await job.send_message(f"approval {question}", approved, message_id=question)
 
 
 @app.get("/research/{job_id}/output")
-async def output(job_id: str, last_event_id: str = Header("")) -> StreamingResponse:
-    """Relay the stream. A browser that reconnects sends its position."""
+async def output(job_id: str, after: str = "") -> EventSourceResponse:
+    """Relay the stream from a position. This kind of response ends when the server stops."""
     job = await research.ajob(job_id)
-    await anext(aiter(job.stream("output", after=last_event_id, follow=False)), None)  # checks it
-    reader = job.stream("output", str | dict, after=last_event_id)
+    await anext(aiter(job.stream("output", after=after, follow=False)), None)  # checks it
+    reader = job.stream("output", str | dict, after=after)
 
-    async def frames() -> AsyncIterator[str]:
+    async def events() -> AsyncIterator[dict[str, str]]:
         async for item in reader:
             data = {"keep": item.keep} if isinstance(item, Discard) else item
-            yield f"id: {reader.position}\ndata: {json.dumps(data)}\n\n"
-        yield "event: end\ndata: {}\n\n"
+            yield {"id": reader.position, "data": json.dumps(data)}
+        yield {"event": "end", "data": await job.state()}
 
-    unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for proxies
-    return StreamingResponse(frames(), headers=unbuffered, media_type="text/event-stream")
+    return EventSourceResponse(events())

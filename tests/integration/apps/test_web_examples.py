@@ -1,17 +1,23 @@
 """The web examples, each with its real server and worker, as `examples/README.md` starts them."""
 
+import asyncio
 import json
 import socket
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
+import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
+from support.agents.model_server import OFFLINE
 from support.building import ROOT
 from timeball.bench.ui.browser import chromium
 from timeball.client import Client, SyncClient
@@ -21,8 +27,8 @@ BIN = Path(sys.executable).parent
 EXAMPLES = ROOT / "examples"
 
 
-def fetch(port, path, body=None, content_type="application/json", method=None, headers=()):
-    headers = {"Content-Type": content_type, "User": "ann", **dict(headers)}
+def fetch(port, path, body=None, content_type="application/json", method=None):
+    headers = {"Content-Type": content_type, "User": "ann"}
     request = Request(f"http://127.0.0.1:{port}{path}", body, headers, method=method)
     try:
         with build_opener(ProxyHandler({})).open(request, timeout=60) as response:
@@ -99,16 +105,42 @@ def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, 
 REPORT = "The Moon pulls on the oceans, and so most coasts have two high tides a day. " * 3
 
 
+@asynccontextmanager
+async def proxy_to(port):
+    """Yield the port of a reverse proxy, and a queue of the methods that it answers with 502."""
+    refused = asyncio.Queue()
+
+    async def relay(request):
+        response = None
+        try:
+            url = f"http://127.0.0.1:{port}{request.raw_path}"
+            async with session.request(request.method, url) as upstream:
+                response = web.StreamResponse(status=upstream.status)
+                response.content_type = upstream.content_type
+                await response.prepare(request)
+                async for data in upstream.content.iter_any():
+                    await response.write(data)
+        except aiohttp.ClientError:
+            if response is None:
+                refused.put_nowait(request.method)
+                return web.Response(status=502)
+        return response
+
+    async with aiohttp.ClientSession() as session, RawTestServer(relay) as server:
+        yield server.port, refused
+
+
 @pytest.mark.asyncio(loop_scope="session")
-async def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, shared_cluster):
-    [port], options = free_ports(1), {"cwd": EXAMPLES / "agent", "AGENT_MODEL": ""}
+async def test_the_agents_page_survives_its_worker_and_its_web_server(start, shared_cluster):
+    [port], options = free_ports(1), {"cwd": EXAMPLES / "agent", "AGENT_MODEL": "", **OFFLINE}
     work = (BIN / "timeball", "worker", "tasks", "--lease", "3s")
-    worker = start(*work, **options)
-    wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", **options))
-    async with chromium() as browser, Client(shared_cluster.urls) as client:
+    serve = (BIN / "uvicorn", "app:app", f"--port={port}")
+    worker, server = start(*work, **options), start(*serve, **options)
+    wait_for_port(port, server)
+    async with proxy_to(port) as (proxy, refused), chromium() as browser:
         page = await browser.new_page()
         page.set_default_timeout(90_000)
-        await page.goto(f"http://127.0.0.1:{port}/")
+        await page.goto(f"http://127.0.0.1:{proxy}/")
         await page.get_by_label("Topic").fill("<b>tides</b>")
         async with page.expect_response("**/research?*") as started:
             await page.get_by_role("button", name="Research").click()
@@ -117,15 +149,24 @@ async def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, sh
         await page.get_by_text("The Moon").wait_for()
         worker.kill()
         start(*work, **options)
+        await page.get_by_role("button", name="Yes").wait_for()
+
+        server.terminate()
+        await asyncio.to_thread(server.wait, 60)  # although the page is open
+        assert await refused.get() == "GET"
         await page.get_by_role("button", name="Yes").click()
-        await page.get_by_text("Published.").wait_for()
+        while await refused.get() != "POST":
+            pass
+        start(*serve, **options)
+        await page.get_by_text("succeeded").wait_for()
 
         text = await page.locator("#text").text_content()
         assert text == f"Searching for <b>tides</b>. {REPORT}Published. "
+    async with Client(shared_cluster.urls) as client:
         assert (await client.wait(job_id, wait_ms=30_000)).result == "Published. "
         names = [one.name async for one in client.checkpoints(job_id)]
-    steps = [name.split()[0] for name in names if name[0] != "$"]
-    assert steps == ["model", "search", "model", "approval", "publish", "model"]
+    steps = [name.split("/")[-1].split()[0] for name in names if name[0] != "$"]
+    assert steps == ["prompt", "model", "result", "model", "ask", "approval", "upload", "model"]
 
 
 def test_the_agent_example_refuses_bad_requests(start, shared_cluster):
@@ -134,12 +175,14 @@ def test_the_agent_example_refuses_bad_requests(start, shared_cluster):
         BIN / "uvicorn", "app:app", f"--port={port}", cwd=EXAMPLES / "agent", AGENT_MODEL=""
     )
     wait_for_port(port, server)
-    job_id = fetch(port, "/research?topic=tides", method="POST")[1]
+    job_id = fetch(port, "/research?topic=tides&key=7", method="POST")[1]
+    assert fetch(port, "/research?topic=tides&key=7", method="POST")[1] == job_id
     with SyncClient(shared_cluster.urls) as client:
         client.cancel(job_id)
     assert fetch(port, "/research/nothing/output")[0] == 404
-    assert fetch(port, f"/research/{job_id}/approval?approved=true", method="POST")[0] == 409
-    assert fetch(port, f"/research/{job_id}/output", headers={"Last-Event-ID": "junk"})[0] == 400
+    late = f"/research/{job_id}/approval?question=1&approved=true"
+    assert fetch(port, late, method="POST")[0] == 409
+    assert fetch(port, f"/research/{job_id}/output?after=junk")[0] == 400
 
 
 def test_the_agent_example_has_under_200_lines():
