@@ -51,4 +51,20 @@ RULES = (
         "False and",
         ["test_run_of_a_schedule_cannot_cancel_the_schedule"],
     ),
+    Mutant(
+        "a-stream-does-not-count-as-seen",
+        "A read after a stream shows no older state than the stream has.",
+        "client/transport/sse.py::follow_stream",
+        'if b"index" in frame:',
+        "if False:",
+        ["test_what_a_stream_has_shown_counts_as_seen"],
+    ),
+    Mutant(
+        "http-cancel-of-one-run-ends-its-schedule",
+        "The id of one run of a recurring job does not cancel that job.",
+        "cluster/api/endpoints/job_updates.py::_job_to_cancel",
+        "execution.job.timetable is not None",
+        "False",
+        ["test_http_cancel_with_the_id_of_a_run_does_not_end_its_schedule"],
+    ),
 )

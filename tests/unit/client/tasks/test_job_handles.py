@@ -19,6 +19,8 @@ from timeball import (
     task,
 )
 from timeball.client import Conflict
+from timeball.client.api.sync_client import run_sync
+from timeball.client.transport.flow import HttpCall
 from timeball.testing import RecordingCluster, SyncVirtualCluster, VirtualCluster
 
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
@@ -250,3 +252,26 @@ def test_handles_of_one_job_are_the_same_key(cluster):
     urls = {ingest.with_options(idempotency_key=url).enqueue(url): url for url in "aab"}
     assert [urls[ingest.job(job.id)] for job in urls] == ["a", "b"]
     assert len({cluster.client().create(), *pickle.loads(pickle.dumps(list(urls)))}) == 3
+
+
+def test_what_a_stream_has_shown_counts_as_seen(cluster):
+    client = cluster.client()
+    job = ingest.submit(client, "a")
+    created = client.seen_index
+    assert list(job.stream("out")) == []
+    assert client.seen_index > created
+
+
+def test_limit_of_a_stream_reader_is_in_virtual_time(cluster):
+    job, began = ingest.enqueue("a"), cluster.now
+    with pytest.raises(TimeoutError):
+        list(job.stream("out", wait=MINUTE / 2))
+    assert MINUTE / 2 <= cluster.now - began < MINUTE
+
+
+def test_http_cancel_with_the_id_of_a_run_does_not_end_its_schedule(cluster):
+    client, schedule = cluster.client(), secret.put_schedule("hourly", Every(HOUR))
+    run = client.trigger_job(schedule.job_id).execution_id
+    with pytest.raises(Conflict, match="one run of a recurring job"):
+        run_sync(client.stepped._call(HttpCall("DELETE", f"/v1/jobs/{run}", dict)))
+    assert client.job(schedule.job_id).state == "active"
