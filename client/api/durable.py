@@ -26,7 +26,8 @@ _PAGE_TYPES: dict[str, Any] = {
 }
 _TRUNCATED = (
     "the last items were dropped, because an execution has at most 100 streams, with 100,000 items "
-    "and 8 MiB in total; let the task write fewer items, restart, or continue in another job"
+    "and 8 MiB in total, or because the cluster had no memory for them; let the task write fewer "
+    "items, restart, or continue in another job"
 )
 
 
@@ -145,7 +146,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         Args:
             execution_id: The execution, which may be in the archive.
             name: The name that the task passes to `write`. It need not have done so yet.
-            after: The `position` of an earlier entry. Default: the start.
+            after: The `position` of an earlier entry. Default: the start. With "now", the first
+                entry is a `Discard` that has the position of the stream's end.
             follow: If False, stop after the latest item instead of waiting for more.
             wait_ms: The time limit of the whole read; 0 reads only what exists. Default: none.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Literal
 
@@ -92,7 +93,7 @@ def pack_progress(value: object) -> bytes:
     ValueError for one that is too large, too deeply nested, NaN or infinite.
     """
     try:
-        packed = encode_request(value)
+        packed = _encode(value)
     except InvalidRequest as error:
         raise TypeError(f"invalid progress: {error}") from error
     if len(packed) > MAX_PROGRESS_BYTES:
@@ -101,6 +102,19 @@ def pack_progress(value: object) -> bytes:
         )
     _check(msgspec.msgpack.decode(packed), _MAX_DEPTH)
     return packed
+
+
+def _encode(value: object) -> bytes:
+    """A lone surrogate, such as half of an emoji from a model, is shown as U+FFFD."""
+    try:
+        return encode_request(value)
+    except InvalidRequest as error:
+        if isinstance(error.__cause__, UnicodeError):
+            from timeball.client.values.plain import pack
+
+            with suppress(OverflowError, RecursionError):
+                return pack(value)
+        raise
 
 
 def _check(value: Any, depth: int) -> None:

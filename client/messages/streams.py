@@ -13,6 +13,8 @@ MAX_STREAM_BYTES = 8 * 1024 * 1024
 """These two limit the streams of one execution together."""
 STREAMS_CHECKPOINT = "$streams"
 """The name of a write that appends to streams."""
+STREAM_END = "now"
+"""As the position of a reader: start after the items that exist."""
 STREAM_NAME = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}"
 
 StreamName = Annotated[str, Meta(pattern=rf"\A{STREAM_NAME}\Z")]
@@ -44,8 +46,9 @@ class StreamAppend(Request, frozen=True, omit_defaults=True):
 class Discard(Answer, frozen=True):
     """Tells a reader to keep only the first `keep` items of the stream, and drop the later ones.
 
-    The attempt or checkpoint that wrote them runs again. In a task that restarts or snoozes, the
-    items of its earlier runs also make way for new ones when the streams are full.
+    The attempt, checkpoint or child that wrote them has failed. In a task that restarts or snoozes,
+    the items of its earlier runs also make way for new ones when the streams are full. For a reader
+    that has started at the end of the stream, `keep` counts from there.
     """
 
     keep: int

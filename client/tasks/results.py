@@ -268,7 +268,8 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         Args:
             name: The stream. The task need not have written to it yet.
             item_type: The annotation of an item. One that does not fit raises TypeError.
-            after: The `position` of an earlier reader. Default: the start.
+            after: The `position` of an earlier reader, or "now" to skip the items that exist when
+                the iteration begins. Default: the start.
             follow: If False, stop after the latest item instead of waiting for more.
             wait: The time limit of the whole loop; zero reads only what exists. Default: no limit.
 

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.destination import RowPending
-from timeball.client.messages import Discard, StreamEntry
+from timeball.client.messages import STREAM_END, Discard, StreamEntry
 from timeball.client.running import watch_for_call, watching
 from timeball.client.times import Duration, duration_ms
 from timeball.client.values.value_types import ValueType, decode_message
@@ -56,6 +56,12 @@ class _Reader(Generic[T]):
             execution_id, self._name, after=self.position, follow=self._follow, **limit
         )
 
+    def _is_start(self, entry: StreamEntry) -> bool:
+        """Return whether an entry only tells a reader that starts at the end where that is."""
+        if is_start := self.position == STREAM_END:
+            self.position = entry.position
+        return is_start
+
     def _take(self, entry: StreamEntry) -> T | Discard:
         """The position passes a bad item too, so that a reader can go on after the error."""
         self.position = entry.position
@@ -81,7 +87,7 @@ class SyncStreamReader(_Reader[T]):
         with watching(watch_for_call(is_wait=True)):
             entries = run_sync(self._entries())
         try:
-            yield from map(self._take, entries)
+            yield from (self._take(entry) for entry in entries if not self._is_start(entry))
         finally:
             entries.close()
 
@@ -92,4 +98,5 @@ class StreamReader(_Reader[T]):
     async def __aiter__(self) -> AsyncGenerator[T | Discard, None]:
         async with aclosing(await self._entries()) as entries:
             async for entry in entries:
-                yield self._take(entry)
+                if not self._is_start(entry):
+                    yield self._take(entry)

@@ -36,8 +36,8 @@ class _Limited(Waiters):
 class CompletionWaiters(_Limited):
     """The requests that wait for an end, by job id and nominal time, or for a stream's items."""
 
-    readers = 0
-    """How many clients are reading a stream."""
+    readers = sending = 0
+    """How many clients are reading a stream, and how many of those are being sent items."""
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""

@@ -9,6 +9,8 @@ run has shown to be possible:
     late        each message arrives only after its `receive`, which therefore suspends
     sleep       after the last step, so that all of the program is replayed
 
+Half of the programs write to a stream, which must end with each item of the plain run once.
+
 Hundreds of executions run at once in one cluster, so that its requests are large batches.
 `make fuzz` runs 5,000 different programs, and other runs a few. TIMEBALL_REPLAY_SEED sets the first
 seed; a failure is repeated by `problems_of_programs([seed])`.
@@ -32,7 +34,15 @@ from typing import NamedTuple
 import pytest
 from hypothesis import settings
 
-from support.tasks.replay_programs import Interpreter, Node, PlainRun, World, child, random_program
+from support.tasks.replay_programs import (
+    STREAM,
+    Interpreter,
+    Node,
+    PlainRun,
+    World,
+    child,
+    random_program,
+)
 from timeball.client import Retry, Worker, current_execution, task
 from timeball.client.messages import ENDED
 from timeball.client.testing import VirtualCluster
@@ -43,6 +53,7 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 
 WORLDS_AT_ONCE = 400
 RECEIVING = ("receive", "first message")
+CHANGING = ("changing loop", "named loop")
 WORLDS: list[InterruptedWorld] = []
 
 
@@ -65,6 +76,7 @@ class InterruptedWorld(World):
         super().__init__()
         self.case, self.fault = case, fault
         self.seed, self.program, self.expected = case
+        self.has_stream = self.expected._world.has_stream
         self.messages = [x.name for x in self.program.walk() if x.kind in RECEIVING]
         self.visits: Counter[tuple[str, str]] = Counter()
         self.repeatable: set[str] = set()
@@ -146,7 +158,16 @@ async def interpret(number: int) -> dict[str, object]:
     return interpreter.seen
 
 
-def problems_of(world: InterruptedWorld, execution) -> list[str]:
+def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
+    """Concurrent branches may write in any order. A loop that changes takes another path."""
+    nodes, expected = list(world.program.walk()), world.expected.items
+    if not world.has_stream or any(node.kind in CHANGING for node in nodes):
+        return []
+    order = sorted if any(len(x.parts) > 1 and x.kind != "sequence" for x in nodes) else list
+    return [] if order(items) == order(expected) else [f"its reader got {items}, not {expected}"]
+
+
+def problems_of(world: InterruptedWorld, execution, items: list[str]) -> list[str]:
     nodes, expected = list(world.program.walk()), world.expected
     if execution.state not in ENDED:
         return ["it hangs"]
@@ -160,6 +181,7 @@ def problems_of(world: InterruptedWorld, execution) -> list[str]:
         is_named = all(f"checkpoint '{name}' was stored" in warnings for name in world.wrong_values)
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
+    problems += problems_of_items(world, items)
     effects = Counter(world.effects)
     for effect in world.repeatable:
         effects[effect] -= effects[effect] == 2
@@ -193,7 +215,9 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         each.cancel()
     found: dict[int, str] = {}
     for world, job in zip(worlds, jobs, strict=True):
-        if problems := problems_of(world, await client.execution(job.execution_id)):
+        execution = await client.execution(job.execution_id)
+        items = [x async for x in job.stream(STREAM, follow=False)] if execution.streams else []
+        if problems := problems_of(world, execution, items):
             text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
             found.setdefault(world.seed, text)
     return found
@@ -202,6 +226,7 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
 async def problems_of_programs(seeds: Sequence[int]) -> list[str]:
     async def straight_world(seed: int) -> InterruptedWorld:
         program, expected = random_program(seed), Interpreter(PlainRun(), World())
+        expected._world.has_stream = seed % 2 == 1
         await expected.perform(program)
         return InterruptedWorld(Case(seed, program, expected))
 

@@ -17,6 +17,7 @@ from timeball.client.cli.options.documents import read_json
 from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
+    STREAM_END,
     CheckpointView,
     ExecutionView,
     MessageView,
@@ -132,7 +133,7 @@ def end_sleep(cli: CliContext, /, execution_id: str, name: str | None) -> None:
 @click.argument("execution_id")
 @click.argument("name")
 @flag("--follow", "Keep printing new items until the execution ends.")
-@option("--after", "Start after this position, which --json shows.")
+@option("--after", "Start after this position, which --json shows, or at the end with `now`.")
 @with_client
 def stream(
     cli: CliContext, /, execution_id: str, name: str, follow: bool, after: str | None
@@ -147,6 +148,8 @@ def stream(
         reading = client.stream(execution_id, name, after=after, follow=follow)
         is_mid_line = False
         async with aclosing(reading) as entries:
+            if after == STREAM_END and not cli.as_json:
+                await anext(entries)  # it has only the position
             async for entry in entries:
                 if text := _format_entry(entry, cli.as_json, is_mid_line):
                     click.echo(text, nl=False, err=bool(entry.discard) and not cli.as_json)

@@ -57,7 +57,12 @@ from timeball.cluster.state.schema.durable import (
     WriteStatus,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
-from timeball.cluster.state.schema.streams import Append, Items
+from timeball.cluster.state.schema.streams import (
+    SHARED_STREAMS,
+    Append,
+    Items,
+    Shared,
+)
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.wire.query import count_fitting
 
@@ -153,6 +158,8 @@ def _parse_write(call: ApiCall, item: messages.CheckpointWrite) -> tuple[Checkpo
             raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
     if item.inherit and item.kind != "call":
         raise InvalidRequest.at("inherit", "allowed only for the kind 'call'")
+    if item.streams and item.kind != "call":
+        raise InvalidRequest.at("streams", "allowed only for the kind 'call'")
     kind = _KINDS[item.kind]
     head = (*call.identity(item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
@@ -174,7 +181,9 @@ def _parse_write(call: ApiCall, item: messages.CheckpointWrite) -> tuple[Checkpo
         child = _parse_child(call, item.job)
         if item.inherit and execution is not None:
             child = _inheriting(child, execution)
-        return CheckpointWrite(*head, child=child, call_hash=call_hash), size + weight_of(child)
+        shared = _parse_shared(call, item.streams or {})
+        write = CheckpointWrite(*head, child=child, call_hash=call_hash, shared=shared)
+        return write, size + weight_of(child) + _OVERHEAD_BYTES * len(shared)
     is_sleep = kind is CheckpointKind.SLEEP
     field, delay_ms = ("delay_ms", item.delay_ms) if is_sleep else ("timeout_ms", item.timeout_ms)
     if (delay_ms is None) == (item.until_ms is None) and (is_sleep or delay_ms is not None):
@@ -205,6 +214,14 @@ def _parse_append(
         if size > messages.MAX_PAYLOAD_BYTES + MAX_OPERATION_BYTES:
             raise TooLarge.at("append", "more than 1.25 MiB: send fewer items at once")
     return Append(given.sequence, tuple(items), tuple(given.discard)), size
+
+
+def _parse_shared(call: ApiCall, names: dict[str, str]) -> Shared:
+    if names:
+        call.services.require_level(SHARED_STREAMS, "sharing a child's streams")
+    if len(set(names.values())) < len(names):
+        raise InvalidRequest.at("streams", "give each of the child's streams a name of its own")
+    return tuple(names.items())
 
 
 def _has_facts(call: ApiCall) -> bool:

@@ -35,6 +35,7 @@ from timeball.cluster.api.endpoints import events
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply, boolean, prefer
+from timeball.cluster.api.views.durable import split_items
 from timeball.cluster.http.messages import Response, StreamBroken
 from timeball.cluster.http.messages import Stream as Body
 from timeball.cluster.state.model.records import Execution
@@ -48,21 +49,27 @@ endpoints = Endpoints("durable tasks")
 
 MAX_READERS: Final = 1_024
 _WINDOW_BYTES: Final = 8 * 1024 * 1024
-"""Divided among the readers: the chunks that they hold, perhaps from the archive, while sending."""
+"""Divided among the readers that are being sent items: the chunks that they hold meanwhile."""
 _MAX_WINDOW_CHUNKS: Final = 1_000
-_POSITION: Final = r"(?:([0-9]{1,16})-([0-9]{1,9}))?"
-_Position = Annotated[str, Meta(pattern=rf"\A{_POSITION}\Z")]
+_POSITION: Final = r"(?:([0-9]{1,16})-([0-9]{1,9})(?:-([0-9]{1,9}))?)?"
+_Position = Annotated[str, Meta(pattern=rf"\A(?:{messages.STREAM_END}|{_POSITION})\Z")]
 _END: Final = "end"
 """The id of the last frame."""
 _NO_STREAM: Final = Stream()
-_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Position(NamedTuple):
-    """A reader has seen all changes up to an id, and holds this many items."""
+    """A reader has seen all changes up to an id, at which the stream had this length."""
 
     last_id: int
     length: int
+    skipped: int = 0
+    """How many of those items lie before the place at which the reader has started."""
+
+    @property
+    def suffix(self) -> bytes:
+        """What follows the id and the length in the ids of this reader's frames."""
+        return b"-%d" % self.skipped if self.skipped else b""
 
 
 @endpoints.get(
@@ -71,7 +78,7 @@ class Position(NamedTuple):
     permission=permissions.READ_OR_SUBMIT,
     kind="plain",
     parameters=(
-        Parameter("after", _Position, "Start after the frame with this id."),
+        Parameter("after", _Position, "Start after the frame with this id; `now`: at the end."),
         Parameter(
             "Last-Event-ID",
             Annotated[str, Meta(pattern=rf"\A(?:{_END}|{_POSITION})\Z")],
@@ -106,9 +113,10 @@ async def _open(call: ApiCall, follow: bool) -> Body | None:
     if not re.fullmatch(messages.STREAM_NAME, call.request.parameters["stream"]):
         raise NotFound.at("stream", "a name has 1 to 100 letters, digits and characters of `_.:-`")
     last = call.request.headers.get(events.LAST_EVENT_ID, "")
-    field, position = "after", _parse_position("after", call.query.get("after", ""))
+    field, text = "after", call.query.get("after", "")
     if last not in ("", _END):
-        field, position = events.LAST_EVENT_ID, _parse_position(events.LAST_EVENT_ID, last)
+        field, text = events.LAST_EVENT_ID, last
+    position = None if text == messages.STREAM_END else _parse_position(field, text)
     is_packed = call.query.choice("encoding", ("json", "msgpack")) == "msgpack"
     reader = _Reader(call, position, base64.b64encode if is_packed else _as_json)
     await call.wait_until_fresh()
@@ -144,15 +152,19 @@ async def _with_index(
 def _parse_position(field: str, text: str) -> Position:
     if (found := re.fullmatch(_POSITION, text)) is None:
         raise InvalidRequest.at(field, f"expected a position of the stream, got {text[:50]!r}")
-    return Position(int(found[1] or 0), int(found[2] or 0))
+    return Position(*(int(number or 0) for number in found.groups()))
 
 
 class _Reader:
     """One client's position in a stream."""
 
-    def __init__(self, call: ApiCall, position: Position, encode: Callable[[Any], bytes]) -> None:
+    def __init__(
+        self, call: ApiCall, position: Position | None, encode: Callable[[Any], bytes]
+    ) -> None:
+        """Without a position, the reader starts at the end."""
         self._call = call
-        self._position = position
+        self._starts_at_end = position is None
+        self._position = position or Position(0, 0)
         self._encode = encode
 
     async def _find(self) -> tuple[Execution, Stream]:
@@ -165,8 +177,10 @@ class _Reader:
     async def check_position(self, field: str) -> None:
         """Raise NotFound unless this node has the execution, and the stream has come this far."""
         _, stream = await self._find()
-        last_id, length = self._position
-        if last_id > stream.last_id or length < stream.length_at(last_id):
+        if self._starts_at_end:
+            self._position = Position(stream.last_id, stream.length, stream.length)
+        last_id, length, skipped = self._position
+        if last_id > stream.last_id or length < max(stream.length_at(last_id), skipped):
             raise NotFound.at(field, "this stream has no such position: read it from the start")
 
     async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
@@ -177,16 +191,22 @@ class _Reader:
         sent_s, has_waited = -events.KEEP_ALIVE_S, False
         waiters.readers += 1
         try:
+            if self._starts_at_end:  # so that the client has a position before the first item
+                yield self._discard_frame()
             while True:
                 execution, stream = await self._find_again()
-                discard, chunks = self._discard(stream), self._window(stream, waiters.readers)
+                discard, chunks = self._discard(stream), self._window(stream, waiters.sending)
                 if discard or chunks:
                     del execution, stream  # a slow client must not keep a whole archived record
-                    if discard:
-                        yield discard
-                    for chunk in chunks:
-                        await services.time_slice.begin()
-                        yield self._frames(chunk)
+                    waiters.sending += 1
+                    try:
+                        if discard:
+                            yield discard
+                        for chunk in chunks:
+                            await services.time_slice.begin()
+                            yield self._frames(chunk)
+                    finally:
+                        waiters.sending -= 1
                     sent_s = clock()
                 elif execution.state in TERMINAL:
                     end = _end_frame(execution, stream)
@@ -224,9 +244,18 @@ class _Reader:
         last_id = stream.last_id
         if (place := stream.place_after(self._position.last_id)) < len(stream.chunks):
             last_id = stream.chunks[place].last_id - stream.chunks[place].count
-        self._position = Position(last_id, keep)
-        data = msgspec.json.encode(messages.Discard(keep))
-        return b"id: %d-%d\nevent: discard\ndata: %b\n\n" % (last_id, keep, data)
+        self._position = Position(last_id, keep, min(self._position.skipped, keep))
+        return self._discard_frame()
+
+    def _discard_frame(self) -> bytes:
+        last_id, length, skipped = position = self._position
+        data = msgspec.json.encode(messages.Discard(length - skipped))
+        return b"id: %d-%d%b\nevent: discard\ndata: %b\n\n" % (
+            last_id,
+            length,
+            position.suffix,
+            data,
+        )
 
     def _window(self, stream: Stream, readers: int) -> list[Chunk]:
         """Return the next chunks, at least one if there is any."""
@@ -236,11 +265,11 @@ class _Reader:
         return chunks[: 1 + len(list(sizes))]
 
     def _frames(self, chunk: Chunk) -> bytes:
-        values = _split(b"\xdd" + chunk.count.to_bytes(4) + chunk.data)  # as an array
+        values, suffix = split_items(chunk), self._position.suffix
         first, offset = self._position.length + 1, chunk.last_id - chunk.end
-        self._position = Position(chunk.last_id, chunk.end)
+        self._position = Position(chunk.last_id, chunk.end, self._position.skipped)
         return b"".join(
-            b"id: %d-%d\ndata: %b\n\n" % (offset + length, length, self._encode(value))
+            b"id: %d-%d%b\ndata: %b\n\n" % (offset + length, length, suffix, self._encode(value))
             for length, value in enumerate(values[first - chunk.end - 1 :], first)
         )
 

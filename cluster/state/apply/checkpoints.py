@@ -37,7 +37,7 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.operations import Release, SendMessage, WriteCheckpoints
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
-from timeball.cluster.state.schema.streams import Append
+from timeball.cluster.state.schema.streams import MAX_STREAMS, Append
 from timeball.cluster.state.store import Store
 
 _NO_TABLE: Final = ExecutionTable()
@@ -64,7 +64,7 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
 
 
 def _append(store: Store, execution: Execution, batch: Append) -> Written:
-    """Nothing waits for room with a lease, and a run cannot suspend in the middle of a stream."""
+    """Below the feature level `UNINTERRUPTED_STREAMS`, a lack of room ends the lease."""
     written = streams.append(store, execution, batch)
     if written.status is WriteStatus.NO_ROOM:
         leases.release(store, Release([(execution.job.id, execution.nominal_ms, execution.token)]))
@@ -107,11 +107,11 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     size += RECORD_BYTES
     if message is not None:  # its bytes only move
         table.remove_first_message(item.message)
-    elif not room.take_room(store, execution, size):
+    elif not (room.take_room(store, execution, size) or _ends_items(store, execution, item, size)):
         refusal = room.refuse(store, execution, size, item.name if item.child is None else "")
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
     if item.child is not None:
-        checkpoint = children.call(store, execution, checkpoint, item.child)
+        checkpoint = children.call(store, execution, checkpoint, item.child, item.shared)
     elif item.drop:  # the task has only chosen among its waits, so it has not handled a failure
         drop(store, execution, item.drop)
         tables.table_of(store, execution).put(checkpoint)
@@ -125,6 +125,13 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     suspend = room.should_suspend(store, execution, size) or _is_about_to_clean_up(execution)
     renewed = _renew_attempts(store, execution, item.name)
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
+
+
+def _ends_items(store: Store, execution: Execution, item: CheckpointWrite, size: int) -> bool:
+    """The value of a function gets room like its items, which may be what has filled the queue."""
+    written = (execution.table or _NO_TABLE).streams
+    has_items = written is not None and written.has_source(item.name)
+    return has_items and room.may_overshoot(store, execution, size)
 
 
 def _is_about_to_clean_up(execution: Execution) -> bool:
@@ -151,6 +158,7 @@ def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
     if table is None:
         return
     dropped = [table.checkpoints[name] for name in names if name in table.checkpoints]
+    streams.discard_calls(store, execution, [one.name for one in dropped if one.child])
     size_before = table.size
     abandon(store, [table.children[x.name] for x in dropped if x.name in table.children], ())
     table.drop({one.name for one in dropped})
@@ -173,6 +181,8 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
         and (_is_name(item.message) if kind is CheckpointKind.RECEIVE else not item.message)
         and (item.child is not None) is (kind is CheckpointKind.CALL)
+        and (item.child is not None or not item.shared)
+        and len({name for _, name in item.shared}) == len(item.shared) <= MAX_STREAMS
         and (item.child is None or children.is_valid_child(store, item.child))
     )
 

@@ -11,9 +11,11 @@ from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.durable import overdraft, tables
 from timeball.cluster.state.apply.durable.endings import child_of, settle_call
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.durable import Checkpoint, Parent
+from timeball.cluster.state.schema.streams import Shared
 from timeball.cluster.state.store import Store
 
 PARENT_CANCELLED: Final = "parent_cancelled"
@@ -31,7 +33,9 @@ def is_valid_child(store: Store, new: NewJob) -> bool:
     )
 
 
-def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> Checkpoint:
+def call(
+    store: Store, parent: Execution, pending: Checkpoint, new: NewJob, shared: Shared
+) -> Checkpoint:
     """Create a valid child together with its parent's checkpoint."""
     child = jobs.create_accepted(store, new)
     pending = replace(pending, child=(child.job.id, child.nominal_ms))
@@ -41,6 +45,10 @@ def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> C
         return settle_call(store, parent, pending.name, child)
     tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
     _note_queue(store, child, parent)
+    if shared:
+        streams = tables.table_of(store, child).streams = Streams()
+        streams.shared = shared
+        store.recharge(child)
     tables.table_of(store, child).key_lender = _key_lender(store, child.job, parent)
     if store.level >= feature_levels.DRAINING_BUDGET:
         store.refund(child)

@@ -132,7 +132,10 @@ class ExecutionTable:
 
     def stored_fields(self) -> tuple[object, ...]:
         """Return the fields of `stored`, without those of later feature levels while unused."""
-        generation, checkpoints, *rest = astuple(self.stored())
+        record = self.stored()
+        if record.streams is not None and not record.streams.shared:
+            record = replace(record, streams=astuple(record.streams)[:-1])
+        generation, checkpoints, *rest = astuple(record)
         checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
         fields = (generation, checkpoints, *rest)
         if self.continues:

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.schema.durable import OWN_PREFIX
-from timeball.cluster.state.schema.streams import Chunk, Items, StreamRecord, StreamsRecord
+from timeball.cluster.state.schema.streams import Chunk, Items, Shared, StreamRecord, StreamsRecord
 
 STREAM_BYTES: Final = 500
 """An empty stream, with its name."""
@@ -83,14 +83,35 @@ class Stream:
         self.size -= sum(map(chunk_bytes, removed))
         return removed
 
-    def discard(self, is_discarded: Callable[[str], bool]) -> None:
-        """Remove the items of some sources."""
-        places = (place for place, one in enumerate(self.chunks) if is_discarded(one.source))
+    def discard(self, is_discarded: Callable[[str], bool], start: int = 0) -> None:
+        """Remove the items of some sources, from the chunk at the place `start` on."""
+        chunks = enumerate(self.chunks[start:], start)
+        places = (place for place, one in chunks if is_discarded(one.source))
         first, kept = next(places, len(self.chunks)), self.kept
         for place, chunk in enumerate(self.cut(first), first):
             if not is_discarded(chunk.source):
                 self._add(chunk.source, chunk.count, chunk.data)
                 self.kept += place < kept
+
+    def align(self, source: str, original: list[Chunk]) -> list[tuple[int, bytes]]:
+        """Cut a source's items back to where they agree with another stream's.
+
+        Return the rest of that stream, as the count and data of each chunk.
+        """
+        data, offset, count = b"".join(chunk.data for chunk in original), 0, 0
+        for place, chunk in enumerate(self.chunks):
+            if chunk.source != source:
+                continue
+            if not data.startswith(chunk.data, offset):
+                self.discard(source.__eq__, place)
+                break
+            offset, count = offset + len(chunk.data), count + chunk.count
+        rest = []
+        for chunk in original:
+            if chunk.end > count:
+                rest.append((min(chunk.end - count, chunk.count), chunk.data[max(offset, 0) :]))
+            offset -= len(chunk.data)
+        return rest
 
     def forget_sources(self, start: int, prefix: str) -> None:
         """Leave the items of sources with this prefix to none, so that no run repeats them."""
@@ -101,9 +122,9 @@ class Stream:
 
 
 class Streams:
-    """`ExecutionTable.streams`, which is None until the execution writes an item."""
+    """`ExecutionTable.streams`, which is None until the execution has or shares a stream."""
 
-    __slots__ = ("by_name", "is_full", "last_append", "stays_full")
+    __slots__ = ("by_name", "is_full", "last_append", "shared", "stays_full")
 
     def __init__(self, record: StreamsRecord | None = None) -> None:
         stored = record.by_name if record else {}
@@ -114,6 +135,8 @@ class Streams:
         """Items were dropped at a limit. So are all later ones, or the streams would have gaps."""
         self.stays_full = record.stays_full if record else False
         """A checkpoint or suspension follows the dropped items, so no run writes them again."""
+        self.shared: Shared = record.shared if record else ()
+        """The streams whose items the execution's parent gets too."""
 
     def stored(self) -> StreamsRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -121,12 +144,12 @@ class Streams:
             name: StreamRecord(list(one.chunks), one.kept, one.last_id)
             for name, one in self.by_name.items()
         }
-        return StreamsRecord(by_name, self.last_append, self.is_full, self.stays_full)
+        return StreamsRecord(by_name, self.last_append, self.is_full, self.stays_full, self.shared)
 
     @property
     def size(self) -> int:
         """The bytes that they are charged for."""
-        return sum(one.size for one in self.by_name.values())
+        return STREAM_BYTES * len(self.shared) + sum(one.size for one in self.by_name.values())
 
     def written(self) -> list[tuple[str, str, int]]:
         """Return how many items each source has in each stream: (source, stream, count)."""
@@ -135,6 +158,10 @@ class Streams:
             for chunk in stream.chunks:
                 counts[chunk.source, name] += chunk.count
         return [(source, name, count) for (source, name), count in counts.items() if source]
+
+    def has_source(self, source: str) -> bool:
+        """Return whether any item has this source."""
+        return any(x.source == source for one in self.by_name.values() for x in one.chunks)
 
     def append(self, items: Items) -> None:
         """Add items at the end of their stream."""

@@ -14,7 +14,7 @@ from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
-from timeball.cluster.state.schema.streams import Append, StreamsRecord
+from timeball.cluster.state.schema.streams import Append, Shared, StreamsRecord
 
 MAX_CHECKPOINTS: Final = 10_000
 MAX_TABLE_BYTES: Final = 16 * 1024 * 1024
@@ -172,7 +172,8 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     A `VALUE` has `value`. A `SLEEP` lasts until `until_ms` or, if that is 0, for `delay_ms`. A
     `RECEIVE` has `message`, and may have a deadline given in the same way (a `delay_ms` of -1:
-    none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce.
+    none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce, which
+    shares the streams in `shared` with the caller.
 
     Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.checkpoints`.
     With `append`, it adds to streams instead, and creates no checkpoint.
@@ -191,6 +192,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     call_hash: int = 0  # feature level 10, like the next
     drop: tuple[str, ...] = ()
     append: Append | None = None  # feature level 12
+    shared: Shared = ()  # feature level 13
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

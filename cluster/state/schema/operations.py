@@ -35,6 +35,7 @@ from timeball.cluster.state.schema.settings import (
     QueueChange,
     QueueSettings,
 )
+from timeball.cluster.state.schema.streams import SHARED_STREAMS
 from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096
@@ -861,6 +862,8 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
         level = feature_levels.REPLAY_FACTS if has_facts else self.LEVEL
         if any(item.append is not None for item in self.items):
             level = feature_levels.STREAMS
+        if any(item.shared for item in self.items):
+            level = SHARED_STREAMS
         return max([level, *(child.required_level() for child in children)])
 
 

@@ -1,7 +1,8 @@
 """The streams of an execution, as the log and snapshots store them.
 
 An item's *source* is the name of the checkpoint whose function wrote it. The task itself writes
-under "$" and the name of its latest durable call. All structs are positional.
+under "$" and the name of its latest durable call. The source of a child's items in its parent is
+the name of its call. All structs are positional.
 """
 
 from __future__ import annotations
@@ -14,8 +15,14 @@ MAX_STREAMS: Final = 100
 MAX_ITEMS: Final = 100_000
 MAX_BYTES: Final = 8 * 1024 * 1024
 """These three limit the streams of one execution together."""
+SHARED_STREAMS: Final = 13
+UNINTERRUPTED_STREAMS: Final = 13
+"""These two are feature levels."""
 SNOOZED: Final = "$streams"
 """In the `drop` of a suspension: the next run writes the items since the last checkpoint again."""
+
+Shared = tuple[tuple[str, str], ...]
+"""The streams that a child shares: the name of each in the child, and in its parent."""
 
 
 class Items(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -63,3 +70,4 @@ class StreamsRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_append: tuple[int, int]
     is_full: bool
     stays_full: bool
+    shared: Shared = ()  # feature level 13

@@ -383,6 +383,8 @@ class Recorder:
         ]
         if self.machine.level >= feature_levels.STREAMS and rng.random() < 0.4:
             return durable.CheckpointWrite(*hold, "$streams", append=self.append())
+        if self.machine.level >= streams.SHARED_STREAMS:
+            parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
         facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}
         return durable.CheckpointWrite(*hold, name, kind, **parts[kind], **facts)

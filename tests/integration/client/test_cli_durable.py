@@ -164,3 +164,5 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
     assert (rest["position"], rest["value"]) == ("3-3", {"n": 1})
     assert cli("execution", "stream", run, "mixed") == 'text\n"/w=="\nnull\n'
     assert "mixed, length 3" in cli("execution", "get", run, "--consistency", "strong")
+    assert cli(*follow, "--after", "now") == ""
+    assert json.loads(cli(*follow, "--after", "now", "--json"))["position"] == "3-3-3"

@@ -3,7 +3,8 @@
 from mutants.mutant import Mutant
 
 WRITER = "client/durable/streams.py::StreamWriter"
-APPEND = "cluster/state/apply/durable/streams.py::append"
+STATE = "cluster/state/apply/durable/streams.py"
+APPEND = f"{STATE}::append"
 REPEATS = "client/durable/repeats.py::Repeats.new_items"
 READER = "cluster/api/durable/streams.py::_Reader"
 ORDER = ["test_items_are_stored_before_the_checkpoint_and_the_completion_that_follow"]
@@ -21,10 +22,58 @@ RULES = (
     Mutant(
         "stream-ignores-the-quota",
         "Items count against the limit of their queue.",
+        f"{STATE}::_add_if_room",
+        "fits = room.take_room(store, execution, size)",
+        "pass",
+        ["test_without_memory_in_the_cluster_items_are_dropped_and_no_function_runs_again"],
+    ),
+    Mutant(
+        "stream-lets-a-full-queue-start-more",
+        "A queue that its streams have filled starts no further job of that task.",
         APPEND,
-        "not room.take_room(store, execution, size)",
-        "False",
-        ["test_writers_that_exceed_their_quota_together_all_end_in_one_attempt"],
+        "room.note_overshoot(store, execution, streams.size)",
+        "pass",
+        ["test_a_full_queue_starts_no_further_streaming_job_beside_the_running_ones"],
+    ),
+    Mutant(
+        "stream-crowds-out-its-own-value",
+        "The value of a streaming function is stored, so that it does not run again.",
+        "cluster/state/apply/checkpoints.py::_ends_items",
+        "has_items and room",
+        "False and room",
+        ["test_a_queue_at_its_quota_runs_each_streaming_function_once"],
+    ),
+    Mutant(
+        "stream-loses-a-childs-items",
+        "A parent's new lease keeps the items of its children.",
+        f"{STATE}::discard_unkept",
+        "call is None or call.child is None",
+        "True",
+        ["test_a_childs_items_appear_between_those_of_its_suspended_parent"],
+    ),
+    Mutant(
+        "stream-keeps-a-childs-failed-attempt",
+        "A child's discard reaches its ancestors.",
+        f"{STATE}::discard_unkept",
+        "_pass_on(store, execution, None)",
+        "pass",
+        ["test_a_childs_retry_discards_its_items_in_all_ancestors"],
+    ),
+    Mutant(
+        "stream-keeps-a-failed-child",
+        "The items of a child that has failed leave its parent's stream.",
+        "cluster/state/apply/durable/endings.py::settle_call",
+        "discard_calls(store, parent, [name])",
+        "pass",
+        ["test_the_items_of_a_child_whose_result_is_not_used_are_discarded"],
+    ),
+    Mutant(
+        "stream-is-read-after-a-purge",
+        "Readers share an archived record only until a request may have removed it.",
+        "cluster/archive/shared_reads.py::SharedReads._is_current",
+        "kept.version == self._version() and ",
+        "",
+        ["test_a_shared_record_is_not_served_after_it_is_purged"],
     ),
     Mutant(
         "stream-keeps-a-failed-attempt",
@@ -109,9 +158,9 @@ RULES = (
     Mutant(
         "stream-has-a-gap",
         "After an item is dropped at a limit, so are all later ones.",
-        APPEND,
-        "is_full = streams.is_full or not",
-        "is_full = not",
+        f"{STATE}::_fits",
+        "not streams.is_full",
+        "True",
         ["test_full_streams_fail_their_readers_but_not_the_task"],
     ),
     Mutant(

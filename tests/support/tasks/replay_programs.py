@@ -28,6 +28,7 @@ A large program has more points, more runs for each and longer runs: it costs te
 LIMITS_S = (60, 600)
 NEVER = timedelta(days=30)
 ITEMS = ("ann", "bob", "eve")
+STREAM = "items"
 
 _QUICK = ["checkpoint"] * 3 + ["enqueue"] * 2
 _QUICK += ["stay", "sleep", "receive", "timed receive", "call", "failing call", "first", "error"]
@@ -111,7 +112,9 @@ class Declined(Exception):
 
 
 @task
-async def child(outcome: str) -> str:
+async def child(outcome: str, item: str = "") -> str:
+    if item:
+        current_execution().write(STREAM, item)
     if outcome == "failing call":
         raise NonRetryable("declined")
     if outcome != "call":
@@ -127,6 +130,8 @@ class World:
         self.wrong_values: list[str] = []
         self.hanging = 0
         """The functions of endless checkpoints that are running."""
+        self.has_stream = False
+        """Whether its steps, functions and children write items."""
 
     def point(self, place: str) -> None:
         """A place at which the run can be interrupted."""
@@ -158,7 +163,10 @@ class PlainRun:
         await self.sleep(name, timeout_ms)
         raise ReceiveTimeout
 
-    async def call(self, name, step):
+    def write(self, _stream, _item):
+        """`Interpreter.items` says what a reader must get."""
+
+    async def call(self, name, step, streams=()):
         outcome = step._call.arguments["outcome"]
         await self.sleep(name, NEVER if "endless" in outcome else timedelta())
         if outcome == "failing call":
@@ -181,6 +189,8 @@ class Interpreter:
     def __init__(self, run, world: World) -> None:
         self._run, self._world = run, world
         self.seen: dict[str, object] = {}
+        self.items: list[str] = []
+        """What the task has written, and the calls that have returned."""
 
     async def perform(self, node: Node) -> None:
         if node.kind in _LIMITS or node.kind in _RIVALS:
@@ -191,9 +201,24 @@ class Interpreter:
             await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
         else:
             self._world.point(node.name)
+            self._write(f"{node.name} begins")
+            self.items.append(f"{node.name} begins")
             self._world.began(node.name)
             self.seen[node.name] = await self._step(node.kind, node.name)
             self._world.ended(node.name, is_durable=node.kind != "enqueue")
+            self._write(f"{node.name} ends")
+            self.items.append(f"{node.name} ends")
+
+    def _write(self, item: str) -> None:
+        if self._world.has_stream:
+            self._run.write(STREAM, item)
+
+    async def _call(self, kind: str, name: str) -> str:
+        """The item of a child that never ends stays if its call is shielded, so it has none."""
+        item = f"{name} child" if self._world.has_stream and "endless" not in kind else ""
+        outcome = await self._run.call(name, child.step(kind, item), streams=[STREAM] * bool(item))
+        self.items.append(item)
+        return outcome
 
     async def _join(self, kind, parts) -> None:
         if kind == "sequence":
@@ -276,8 +301,8 @@ class Interpreter:
             if kind == "timed receive":
                 return await run.receive(name, timeout_ms=2 * second)
             if kind == "error":
-                return await run.checkpoint(name, _decline)
-            return await run.call(name, child.step(kind))
+                return await run.checkpoint(name, self._write_and_decline, name)
+            return await self._call(kind, name)
         except (ReceiveTimeout, ChildFailed, Declined):
             return "failed"
 
@@ -293,14 +318,21 @@ class Interpreter:
         self._world.began(effect)
         value = await self._run.checkpoint(name or effect, self._act, effect, is_endless)
         self._world.ended(effect, is_durable=True)
+        self.items += [f"{effect} first", f"{effect} last"]
         return value
+
+    async def _write_and_decline(self, name: str) -> None:
+        self._write(f"{name} fails")
+        await _decline()
 
     async def _act(self, effect: str, is_endless: bool) -> str:
         self._world.effects[effect] += 1
         self._world.hanging += is_endless
         try:
+            self._write(f"{effect} first")
             self._world.point(f"within {effect}")
             await asyncio.sleep(NEVER.total_seconds() * is_endless)
+            self._write(f"{effect} last")
         finally:
             self._world.hanging -= is_endless
         return effect

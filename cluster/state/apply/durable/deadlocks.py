@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.durable import endings, tables
+from timeball.cluster.state.apply.durable import endings, streams, tables
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -37,6 +37,7 @@ def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
     table = tables.table_of(store, execution)
     names = list(table.waiting_for)
     endings.abandon(store, [table.children[name] for name in names], ())
+    streams.discard_calls(store, execution, names)
     for name in names:
         failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=_DEADLOCKED)
         tables.settle(store, execution, failed)

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
+from timeball.cluster.state.apply.durable.streams import discard_calls
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -61,6 +62,8 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     table.note_end(child.job.id, child.job.queue)
     has_memory = may_grow(store, parent.job.queue, 0)
     call = call_outcome(store.level, table, name, child, has_memory=has_memory)
+    if call.status is CheckpointStatus.FAILED:
+        discard_calls(store, parent, [name])
     return settle(store, parent, call)
 
 

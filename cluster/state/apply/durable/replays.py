@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.durable import streams
 from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
 from timeball.cluster.state.apply.durable.tables import settle, table_of
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -80,6 +81,7 @@ def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Re
             parent.table.continues = False
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
+        _update_shared_streams(store, parent)
         store.recharge(parent)
 
 
@@ -158,3 +160,14 @@ def _settle_ended_calls(store: Store, parent: Execution) -> None:
             settle(store, parent, replace(failed, error=_UNKNOWN))
         elif child.state in TERMINAL:
             settle_call(store, parent, name, child)
+
+
+def _update_shared_streams(store: Store, parent: Execution) -> None:
+    """A dead parent gets neither the items of its children, nor their discards."""
+    failed = []
+    for call in table_of(store, parent).checkpoints.values():
+        if call.child is not None and call.status is CheckpointStatus.FAILED:
+            failed.append(call.name)
+        elif call.child is not None and (child := child_of(store, call.child[0])) is not None:
+            streams.catch_up(store, parent, child)
+    streams.discard_calls(store, parent, failed)

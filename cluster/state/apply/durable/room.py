@@ -22,6 +22,7 @@ from timeball.cluster.state.model.sizes import new_job_bytes
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.streams import UNINTERRUPTED_STREAMS
 from timeball.cluster.state.store import Store
 
 AMPLE: Final = 64
@@ -41,6 +42,24 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
         return False
     overdraft.charge(store, execution, size, is_woken=is_woken)
     return True
+
+
+def may_overshoot(store: Store, execution: Execution, size: int) -> bool:
+    """Return whether a function that is streaming may store `size` bytes without `take_room`.
+
+    It can neither suspend nor wait, so its queue may exceed its limit by as much as that leaves
+    free for the others. This is no debt, so the margin stays for the checkpoints and results.
+    """
+    if store.level < UNINTERRUPTED_STREAMS or not store.memory.fits(size):
+        return False
+    beyond = size - budget.free_bytes(store, execution.job.queue)
+    return beyond <= max(store.memory.free, overdraft.limit_bytes(store) // 2)
+
+
+def note_overshoot(store: Store, execution: Execution, size: int) -> None:
+    """In a full queue, have the leader hold back further executions that would stream as much."""
+    if size and budget.free_bytes(store, execution.job.queue) < 0:
+        store.durable.shortages.append(Shortage(execution, Need(size)))
 
 
 def _has_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:

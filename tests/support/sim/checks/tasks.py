@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
@@ -81,6 +81,11 @@ def expected_result(program: list[Step]) -> str:
     return result_of(outcomes)
 
 
+def _program_of(execution: Execution) -> list[Step]:
+    steps = msgspec.msgpack.decode(execution.job.payload)["args"]["program"]
+    return [Step(*step) for step in steps]
+
+
 class TasksChecker:
     """Follows the log, and the checkpoint functions of all workers."""
 
@@ -98,6 +103,8 @@ class TasksChecker:
         self._index = 0
         self._runs: Counter[tuple[str, str]] = Counter()
         self.stored_tokens: dict[tuple[str, str], int] = {}
+        self.children: defaultdict[str, dict[str, list[Step]]] = defaultdict(dict)
+        """The id and program of each child, by its parent's id."""
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
 
@@ -147,6 +154,10 @@ class TasksChecker:
     def _follow(self, execution: Execution) -> int:
         """Return the size of the execution if it has just ended."""
         execution_id = encode_execution_id(str(execution.job.id), execution.nominal_ms)
+        if execution.table is not None and (link := execution.table.parent) is not None:
+            siblings = self.children[encode_execution_id(str(link.job), link.nominal_ms)]
+            if execution_id not in siblings:
+                siblings[execution_id] = _program_of(execution)
         if execution.state not in TERMINAL:
             self.unfinished[execution_id] = execution.job.queue
             return 0
@@ -159,8 +170,8 @@ class TasksChecker:
         return execution.size
 
     def _check_result(self, execution_id: str, execution: Execution) -> None:
-        steps = msgspec.msgpack.decode(execution.job.payload)["args"]["program"]
-        expected = expected_result([Step(*step) for step in steps])
+        steps = _program_of(execution)
+        expected = expected_result(steps)
         error = execution.latest.error
         if execution.state is ExecutionState.SUCCEEDED:
             found = msgspec.msgpack.decode(execution.result)

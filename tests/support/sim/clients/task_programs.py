@@ -67,8 +67,8 @@ async def _interpret(program: list[tuple[str, int]]) -> str:
 
 
 def _write(item: object) -> None:
-    if is_streaming(current_execution().execution_id):
-        current_execution().write(STREAM, item)
+    if is_streaming((run := current_execution()).execution_id):
+        run.write(STREAM, [run.execution_id, item])
 
 
 async def _perform(name: str, kind: str, amount: int) -> object:
@@ -110,9 +110,10 @@ async def _compute(name: str, size: int, fails_once: bool) -> tuple[int, str]:
 
 
 async def _call(name: str, number: int) -> str:
-    task = helper if number % 2 else main
+    run, task = current_execution(), helper if number % 2 else main
+    child = task.step(as_arguments(child_program(number)))
     try:
-        return await current_execution().call(name, task.step(as_arguments(child_program(number))))
+        return await run.call(name, child, streams=[STREAM] * is_streaming(run.execution_id))
     except ChildFailed:
         return FAILED
 

@@ -20,24 +20,27 @@ MINUTE = timedelta(minutes=1)
 @pytest.mark.parametrize("steps", ["abc vwxyz", "abc v", "abc abxyz", "abc cba", "abc ab", "a b a"])
 async def test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats(steps):
     async def body(run, _):
-        tokens = asyncio.Queue()
+        tokens, loop = asyncio.Queue(), asyncio.get_running_loop()
 
-        async def step(text):
+        def step(text):
             for token in text:
-                tokens.put_nowait(token)
-            await asyncio.sleep(1)
+                loop.call_soon_threadsafe(tokens.put_nowait, token)
+            asyncio.run_coroutine_threadsafe(tokens.join(), loop).result()
 
-        async def library():
-            for number, text in enumerate(steps.split()):
-                await run.checkpoint(f"step {number}", step, text)
-                await run.sleep(f"approval {number}", MINUTE)
-            tokens.put_nowait(None)
+        def library():
+            try:
+                for number, text in enumerate(steps.split()):
+                    run.sync.checkpoint(f"step {number}", step, text)
+                    run.sync.sleep(f"approval {number}", MINUTE)
+            finally:
+                loop.call_soon_threadsafe(tokens.put_nowait, None)
 
-        with run.scope("library", passive=True):
-            running = asyncio.create_task(library())
+        async def relay():
             while token := await tokens.get():
                 write(token)
-            await running
+                tokens.task_done()
+
+        await asyncio.gather(asyncio.to_thread(library), relay())
 
     assert await follow(body) == list(steps.replace(" ", ""))
 

@@ -33,6 +33,9 @@ from timeball.client import (
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
+from timeball.cluster.state.apply.durable import overdraft
+from timeball.cluster.state.schema.operations import SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 DAY = timedelta(days=1)
 MINUTE = timedelta(minutes=1)
@@ -199,7 +202,7 @@ def test_a_blocking_reader_gets_typed_items_and_goes_on_from_a_position():
         early = job.stream("out", Sample, follow=False)
         assert list(early) == samples[:1]
         assert list(job.stream("out", Sample, after=early.position)) == samples[1:]
-        assert list(job.stream("unused")) == []
+        assert list(job.stream("unused")) == list(job.stream("out", after="now")) == []
         with pytest.raises(TypeError, match="not of the given type"):
             list(job.stream("out", int))
 
@@ -489,23 +492,110 @@ async def test_the_id_of_a_recurring_job_names_no_stream():
             await anext(cluster.client().stream(job.job_id, "out"))
 
 
-async def test_writers_that_exceed_their_quota_together_all_end_in_one_attempt():
-    item, sizes, runs = "x" * 20_000, [], []
+async def run_at_quota(writer, count, level=None):
+    """Return the finished jobs' items, and the most bytes that their queue of 50 kB has had."""
+    async with VirtualCluster(temporary_store=False) as cluster:
+        if level:
+            set_release(cluster, level)
+        client, sizes = cluster.client(), []
+        await client.update_queue(writer.queue, max_bytes=50_000)
+        jobs = [await writer.submit(client) for _ in range(count)]
+        async with Worker(client, tasks=[writer], concurrency=8):
+            ending = asyncio.gather(*(job.result() for job in jobs))
+            while not (await asyncio.wait([ending], timeout=0.5))[0]:
+                sizes.append((await client.queue(writer.queue)).used_bytes)
+            await ending
+        return [[item async for item in job.stream("out")] for job in jobs], max(sizes)
 
-    @task(retry=Retry(max_attempts=1))
-    async def writer() -> None:
+
+@pytest.mark.parametrize("in_checkpoint", [False, True])
+async def test_a_queue_at_its_quota_runs_each_streaming_function_once(in_checkpoint):
+    item, runs = "x" * 20_000, []
+
+    async def speak():
         runs.append(None)
         for _ in range(5):
             await emit(item)
-            sizes.append((await current_execution().client.queue(writer.queue)).used_bytes)
+        return item * 2
 
-    async with VirtualCluster() as cluster:
-        client = cluster.client()
-        await client.update_queue(writer.queue, max_bytes=50_000)
-        jobs = [await writer.submit(client) for _ in range(8)]
-        async with Worker(client, tasks=[writer], concurrency=8):
-            for job in jobs:
-                assert surviving([entry async for entry in job.stream("out")]) == [item] * 5
-                await job.result()
-    assert 100_000 < max(sizes) < 200_000
-    assert len(runs) <= 2 * len(jobs)
+    @task(retry=Retry(max_attempts=1))
+    async def writer() -> None:
+        await (current_execution().checkpoint("speak", speak) if in_checkpoint else speak())
+
+    items, most_bytes = await run_at_quota(writer, 20)
+    assert (items, len(runs)) == ([[item] * 5] * 20, 20)
+    assert most_bytes < 1_500_000  # of the eight that were running when the queue filled
+
+
+async def test_a_full_queue_starts_no_further_streaming_job_beside_the_running_ones():
+    running, beside = set(), []
+
+    @task
+    async def writer() -> None:
+        beside.append(len(running))
+        running.add(me := len(beside))
+        await emit("x" * 100_000)
+        await asyncio.sleep(me)
+        running.remove(me)
+
+    await run_at_quota(writer, 12)
+    assert beside[8:] == [0] * 4
+
+
+async def test_below_level_13_writers_that_exceed_their_quota_are_released():
+    item = "x" * 20_000
+
+    @task(retry=Retry(max_attempts=1))
+    async def writer() -> None:
+        for _ in range(5):
+            await emit(item)
+
+    items, most_bytes = await run_at_quota(writer, 8, level=12)
+    assert items == [[item] * 5] * 8
+    assert 100_000 < most_bytes < 200_000
+
+
+async def test_without_memory_in_the_cluster_items_are_dropped_and_no_function_runs_again(
+    monkeypatch,
+):
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 200_000)
+    runs = []
+
+    @task(retry=Retry(max_attempts=1))
+    async def writer() -> str:
+        runs.append(None)
+        for _ in range(8):
+            await emit(LARGE)
+        return "paid for"
+
+    async with VirtualCluster(
+        tasks=[writer],
+    ) as cluster:
+        await cluster._node.group.commit.propose(SetBudget(Budget(4_000_000)))
+        reader = aiter((job := await writer.submit(cluster.client())).stream("out"))
+        assert await anext(reader) == LARGE
+        with pytest.raises(TooLarge, match="no memory"):
+            _ = [item async for item in reader]
+        assert (await job.result(), len(runs)) == ("paid for", 1)
+
+
+async def test_a_reader_can_start_at_the_end():
+    async def body():
+        await current_execution().checkpoint("old", emit, "old")
+        await current_execution().receive("go")
+        await current_execution().checkpoint("new", emit, "a")
+        attempt = current_execution().attempt
+        await emit("x" if attempt == 1 else "b", fail=attempt == 1)
+
+    writer = task(body, name="writer")
+    async with VirtualCluster(tasks=[writer]) as cluster:
+        job = await writer.submit(cluster.client())
+        await cluster.advance(seconds=30)
+        marker = job.stream("out", after="now", follow=False)
+        assert [item async for item in marker] == []
+        live = aiter(job.stream("out", after="now"))
+        first = asyncio.ensure_future(anext(live))
+        await cluster.advance(seconds=1)
+        await job.send_message("go")
+        assert [await first] + [item async for item in live] == ["a", "x", Discard(1), "b"]
+        assert [item async for item in job.stream("out", after=marker.position)] == ["a", "b"]

@@ -1,6 +1,7 @@
 """Streams over HTTP: fencing, positions, failover, the archive and API keys."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -14,6 +15,8 @@ from timeball.cluster.http.messages import StreamBroken
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
+
+HALF_MB = "x" * 500_000
 
 
 async def claim(nodes):
@@ -144,7 +147,13 @@ async def test_a_snapshot_keeps_the_streams_and_their_size():
 
 @pytest.mark.parametrize(
     ("rest", "status"),
-    [("?after=soon", 400), ("?after=9-1", 404), ("?after=1-0", 404), ("%20x", 404)],
+    [
+        ("?after=soon", 400),
+        ("?after=9-1", 404),
+        ("?after=1-0", 404),
+        ("?after=1-1-2", 404),
+        ("%20x", 404),
+    ],
 )
 @virtual
 async def test_a_bad_position_or_name_is_rejected(rest, status):
@@ -196,3 +205,104 @@ async def test_a_stream_is_read_from_the_archive(history_nodes):
     assert [entry.value async for entry in slow] == values[1:]
     assert [entry.value async for entry in client.stream(run.id, "out")] == values
     assert len([entry async for entry in client.stream(run.id, "out", after="7990-7990")]) == 10
+
+
+@virtual
+async def test_a_reader_that_starts_at_the_end_counts_its_items_from_there_on_any_node():
+    nodes, hold, path = await start("abc")
+    await append(nodes, hold, 1, "old")
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [{**hold, "name": "keep"}]})
+    begun = await read(nodes, f"{path}?after=now&follow=false")
+    assert begun == 'id: 1-1-1\nevent: discard\ndata: {"keep":0}\n\n'
+    await append(nodes, hold, 2, "a")
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [{**hold, "name": "too"}]})
+    await append(nodes, hold, 3, "x")
+    target = f"{path}?after=now&follow=false"
+    resumed = await read(nodes, target, last_event_id="1-1-1")
+    assert resumed == 'id: 2-2-1\ndata: "a"\n\nid: 3-3-1\ndata: "x"\n\n'
+    nodes.kill((await nodes.serving()).group.services.me.name)
+    await report(nodes, hold, "release")
+    await claim(nodes)
+    discarded = await read(nodes, target, last_event_id="3-3-1")
+    assert discarded == 'id: 4-2-1\nevent: discard\ndata: {"keep":1}\n\n'
+
+
+async def archived_stream(nodes, monkeypatch, end):
+    """Archive a stream of 7 MB. Return its run, and a list of the later reads of the archive."""
+    run, loads = await Run.start(await nodes.ready()), []
+    for sequence in range(1, 15):
+        await run.write("$streams", append=StreamAppend(sequence, [StreamItem("out", HALF_MB)]))
+    await end(run)
+    await nodes.run(20)
+    group = (await nodes.serving()).group
+    read_archive = group.archive.storage.read
+
+    async def counted(command, expected):
+        loads.append(command)
+        await asyncio.sleep(0.1)
+        return await read_archive(command, expected)
+
+    monkeypatch.setattr(group.archive.storage, "read", counted)
+    return run, loads
+
+
+async def count_items(client, execution_id):
+    return sum([entry.value == HALF_MB async for entry in client.stream(execution_id, "out")])
+
+
+@virtual
+async def test_an_archived_stream_is_loaded_once_beside_idle_readers(history_nodes, monkeypatch):
+    run, loads = await archived_stream(history_nodes("a"), monkeypatch, Run.complete)
+    other = await Run.start(run.client)
+    idle = [asyncio.create_task(count_items(run.client, other.id)) for _ in range(100)]
+    await asyncio.sleep(1)
+    assert await count_items(run.client, run.id) == 14
+    assert len(loads) == 1
+    await other.complete()
+    assert set(await asyncio.gather(*idle)) == {0}
+
+
+@pytest.mark.parametrize(("given", "expected"), [("execution", 1), ("job", 3)])
+@virtual
+async def test_readers_of_one_archived_record_share_it(history_nodes, monkeypatch, given, expected):
+    run, loads = await archived_stream(history_nodes("a"), monkeypatch, Run.complete)
+    name = run.id if given == "execution" else run.delivery.job_id
+    views = asyncio.gather(*(run.client.execution(run.id) for _ in range(5)))
+    assert set(await asyncio.gather(*(count_items(run.client, name) for _ in range(5)))) == {14}
+    assert {view.streams["out"] for view in await views} == {14}
+    assert len(loads) <= expected
+
+
+@virtual
+async def test_a_shared_record_is_not_served_after_it_is_purged(history_nodes, monkeypatch):
+    nodes = history_nodes("a")
+    run, loads = await archived_stream(nodes, monkeypatch, partial(Run.fail, non_retryable=True))
+    await (await nodes.serving()).group.commit.propose(SetBudget(Budget(1_000_000)))
+    await nodes.run(2)
+    assert await count_items(run.client, run.id) == 14
+    assert loads
+    await run.client.purge([run.id])
+    with pytest.raises(NotFound):
+        await count_items(run.client, run.id)
+
+
+@virtual
+async def test_a_child_in_another_queue_reaches_only_the_streams_that_its_parent_has_named():
+    nodes, parent, path = await start("abc")
+    call = {**parent, "name": "child", "kind": "call", "job": {"queue": "sub"}}
+    call["streams"] = {"tokens": "out"}
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [call]})
+    worker = await nodes.create_key("worker", "work", "read", queues=["sub"])
+    body = {"queue": "sub", "worker": "w", "lease_ms": 600_000, "wait_ms": 5_000}
+    (child,) = (await nodes.ask(worker, "POST", "/v1/claims", body)).body["executions"]
+    hold = {"execution_id": child["execution_id"], "token": child["token"], "name": "$streams"}
+    for sequence in (1, 2):
+        items = [{"stream": name, "value": f"{name} {sequence}"} for name in ("tokens", "out")]
+        body = {"items": [{**hold, "append": {"sequence": sequence, "items": items}}]}
+        await nodes.serving()
+        assert (await nodes.ask(worker, "POST", "/v1/executions/checkpoint", body)).status == 200
+        if sequence == 1:
+            nodes.kill((await nodes.serving()).group.services.me.name)
+    expected = 'id: 1-1\ndata: "tokens 1"\n\nid: 2-2\ndata: "tokens 2"\n\n'
+    assert await read(nodes, f"{path}?follow=false") == expected
+    assert (await nodes.ask(worker, "GET", f"{path}?follow=false")).status == 404
