@@ -24,7 +24,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
-from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.indexes.memory import BULK_PART, RULES_PART, MemoryAccount
 from timeball.cluster.state.indexes.registries import (
     ApiKeys,
     BulkActions,
@@ -43,7 +43,7 @@ from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.feature_levels import BOUNDED_REGISTRIES, FIRST_LEVEL
 from timeball.cluster.state.schema.notifications import RULE_BYTES, NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
@@ -277,14 +277,21 @@ class Store:
             + _STORE_USE_BYTES * len(self.store_uses)
             + self.outbox.size
             + self.api_keys.size
-            + self.bulk_actions.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )
         if self.notification_rules:
-            self.memory.other += RULE_BYTES * len(self.notification_rules)
+            self._count_part(RULE_BYTES * len(self.notification_rules), RULES_PART)
+        if self.bulk_actions.size:
+            self._count_part(self.bulk_actions.size, BULK_PART)
         for part in self.staged_letter:
             self.memory.other += len(part)
+
+    def _count_part(self, size: int, part: int) -> None:
+        """Count at most a part of the budget, which may have shrunk since these were accepted."""
+        if self.level >= BOUNDED_REGISTRIES:
+            size = min(size, self.memory.limit // part)
+        self.memory.other += size
 
     def charge(self, execution: Execution) -> None:
         """Measure an execution, and add it to the total for its state."""

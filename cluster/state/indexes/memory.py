@@ -23,6 +23,10 @@ from timeball.cluster.state.schema.settings import DEFAULT_BUDGET, Budget
 RETENTION_PCT: Final = 50
 WARNING_PCT: Final = 60
 NEW_WORK_PCT: Final = 80
+RULES_PART: Final = 8
+BULK_PART: Final = 16
+"""Notification rules and bulk actions may take the budget divided by these. Retention cannot remove
+them, so with its own parts they must stay below `NEW_WORK_PCT`."""
 _DEBT_PART: Final = 6
 """Debts up to the budget divided by this do not count against new work."""
 

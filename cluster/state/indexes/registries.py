@@ -9,7 +9,7 @@ from typing import Final
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction
+from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction, BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
 from timeball.cluster.state.schema.outbox import RELEASED_KEPT, RowReceipt
 
@@ -90,19 +90,31 @@ class BulkActions:
     def put(self, action: BulkAction) -> None:
         """Store a new action, or the progress of a known one."""
         if action.id not in self._by_id:
-            self.size += _action_size(action)
+            self.size += _action_size(action.request)
         self._by_id[action.id] = action
         if action.state == RUNNING:
             self.running[action.id] = action
         else:
             self.running.pop(action.id, None)
         if len(self._by_id) > MAX_KEPT:
-            oldest = next(one for one in self._by_id if one not in self.running)
-            self.size -= _action_size(self._by_id.pop(oldest))
+            self._forget_oldest_ended()
+
+    def make_room(self, request: BulkRequest, max_bytes: int) -> bool:
+        """Forget ended actions until a new one fits. Return False if running ones leave no room."""
+        room = max_bytes - _action_size(request)
+        if self.running and sum(_action_size(one.request) for one in self.running.values()) > room:
+            return False
+        while self._by_id and self.size > room:
+            self._forget_oldest_ended()
+        return True
+
+    def _forget_oldest_ended(self) -> None:
+        oldest = next(one for one in self._by_id if one not in self.running)
+        self.size -= _action_size(self._by_id.pop(oldest).request)
 
 
-def _action_size(action: BulkAction) -> int:
-    return _ACTION_BYTES + sum(map(string_bytes, (action.request.filter, *action.request.scope)))
+def _action_size(request: BulkRequest) -> int:
+    return _ACTION_BYTES + sum(map(string_bytes, (request.filter, *request.scope)))
 
 
 class Declarations:

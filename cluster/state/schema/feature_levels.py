@@ -81,3 +81,4 @@ REPLACED_CHILDREN: Final = 12  # the death of one is not counted as that of its 
 RATE_WINDOWS: Final = 13  # a rate limit without a burst holds in every period
 FREE_RESUMPTIONS: Final = 13  # a rate limit does not count them
 STORE_USES: Final = 13  # the object store of each app's workers
+BOUNDED_REGISTRIES: Final = 13  # notification rules and bulk actions have parts of the budget
