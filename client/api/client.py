@@ -266,3 +266,23 @@ class Client(
             "POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE
         )
         return (await self._call(call)).results
+
+
+_CHANGES = {
+    "jobs": "cancel update_job put_job pause_job resume_job backfill_job",
+    "schedules": "declare_schedules apply_schedules",
+    "durable tasks": "send_message end_sleep",
+    "workflows": "cancel_workflow retry_workflow",
+    "dead letters": "replay purge replay_matching purge_matching",
+    "bulk actions": "start_bulk stop_bulk",
+    "queues": "put_queue update_queue declare_queues pause_queue drain_queue resume_queue",
+    "workers": "remove_worker quiet_worker terminate_worker resume_worker",
+    "notifications": "put_notification_rule delete_notification_rule send_test_notification",
+    "API keys": "create_api_key revoke_api_key",
+    "members": "add_member move_member remove_member transfer_leadership",
+    "maintenance": "repair_time take_snapshot clean_store reset_stores",
+}
+"""The methods that change something, apart from those that start work and a worker's protocol."""
+
+for _name in " ".join(_CHANGES.values()).split():
+    setattr(Client, _name, replayable(getattr(Client, _name)))

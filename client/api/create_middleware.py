@@ -1,4 +1,4 @@
-"""What surrounds the client calls that start work: middleware, and the enqueue log.
+"""What surrounds the client calls that change something: middleware, and the enqueue log.
 
 `timeball.client.middleware` describes and exports the middleware. The log is that of the running
 execution. A durable task's replay gets the calls' earlier results from it; see
@@ -14,7 +14,6 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
-from timeball.client import messages
 from timeball.client.messages import JobCreated, NewJob
 from timeball.client.running import EXECUTION
 
@@ -34,14 +33,8 @@ Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
 
-RESULT_TYPES: dict[str, type] = {
-    "create": messages.JobCreated,
-    "create_many": messages.JobCreated,
-    "create_workflow": messages.WorkflowCreated,
-    "rerun": messages.JobCreated,
-    "trigger_job": messages.JobTriggered,
-}
-"""The methods of `Client` that start work, and what they return for each job or workflow."""
+REPLAYABLE: dict[str, Callable[..., Any]] = {}
+"""The methods of `Client` that a durable task calls once, by name."""
 
 
 def for_create_many(
@@ -85,7 +78,8 @@ def _before(
 
 
 def replayable(method: Method) -> Method:
-    """Pass a method of `RESULT_TYPES` through the enqueue log."""
+    """Pass a method through the enqueue log. Its return annotation decodes the stored result."""
+    REPLAYABLE[method.__name__] = method
 
     @functools.wraps(method)
     async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -95,7 +89,8 @@ def replayable(method: Method) -> Method:
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[Any]:
             return method(client, *args, **kwargs)
 
-        return await through_log(method.__name__, args, kwargs, send, client.is_transactional)
+        is_transactional = getattr(client, "is_transactional", False)  # a handle has none
+        return await through_log(method.__name__, args, kwargs, send, is_transactional)
 
     return cast("Method", call)
 
@@ -109,7 +104,7 @@ async def through_log(
 ) -> Any:
     """Return what `send` returns, or what it has returned in an earlier run."""
     context = EXECUTION.get(None)
-    if context is None or LOGGED.get() is context or method not in RESULT_TYPES:
+    if context is None or LOGGED.get() is context or method not in REPLAYABLE:
         return await send(args, kwargs)
     outer = LOGGED.set(context)
     try:

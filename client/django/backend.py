@@ -24,7 +24,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
-from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
+from timeball.client.django.tasks_api import backends, base, exceptions, signals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import OutgoingCall, prepare
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
@@ -113,18 +113,19 @@ class TimeballBackend(backends.BaseTaskBackend):
         outbox = _open_outbox(self.options.get("URLS"), warns=warns)
         waits_for = [] if outbox else self._transactions_to_wait_for(task)
         call = DjangoCall(
-            args=normalize_json(args),
-            kwargs=normalize_json(kwargs),
+            args=list(args),
+            kwargs=dict(kwargs),
             backend=self.alias,
             priority=int(task.priority),
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
             result_id=uuid.uuid4().hex if outbox or waits_for else "",
         )
-        stored = msgspec.to_builtins(call.map_arguments(jobs.to_stored))
+        call = call.map_arguments(jobs.to_stored)
+        stored = msgspec.to_builtins(call)
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
-        result = jobs.new_result(task, call, "", task.queue_name)
+        result = jobs.new_result(task, call.map_arguments(jobs.from_stored), "", task.queue_name)
         if outbox:
             client = Writer(adapters.borrow(outbox), (), call.result_id).sync_client()
         else:

@@ -2,7 +2,7 @@
 
 Arguments and return values may be any JSON that Python has. That is more than a payload holds: NaN,
 integers beyond 64 bits, lone surrogates, and any depth. Such a value is stored as its JSON text, in
-`{"$json": text}`.
+`{"$json": text}`. One that holds an array or an object with a codec is in `{"$coded": text}`.
 """
 
 from __future__ import annotations
@@ -21,8 +21,12 @@ from django.conf import settings
 from django.utils import timezone
 
 from timeball.client.django.tasks_api import base, normalize_json
+from timeball.client.errors import InvalidRequest
 from timeball.client.messages import AttemptView, ExecutionView
+from timeball.client.values import codecs, numpy_values
+from timeball.client.values.rewriting import INSIDE, rewrite
 from timeball.client.values.simple import is_storable, is_unicode
+from timeball.client.values.value_types import ANY, decode_message, encode_message
 
 DjangoTask: TypeAlias = "base.Task[..., Any]"
 TaskResult: TypeAlias = "base.TaskResult[Any]"
@@ -42,7 +46,7 @@ _ERROR_CLASSES = {
     "timed_out": "builtins.TimeoutError",
     "failed": "builtins.Exception",
 }
-_TEXT = "$json"
+_TEXT, _CODED = "$json", "$coded"
 _MAX_DEPTH = 58
 """A payload may be 64 levels deep, and an argument is inside its envelope."""
 
@@ -92,7 +96,7 @@ def _not_before(earlier: datetime | None, moment: datetime | None) -> datetime |
 
 def new_result(task: DjangoTask, call: DjangoCall, execution_id: str, queue: str) -> TaskResult:
     """Return the result of a call that has not been attempted. `task` may have other options."""
-    return base.TaskResult(
+    result = base.TaskResult(
         task=dataclasses.replace(
             task,
             backend=call.backend,
@@ -106,12 +110,14 @@ def new_result(task: DjangoTask, call: DjangoCall, execution_id: str, queue: str
         started_at=None,
         finished_at=None,
         last_attempted_at=None,
-        args=call.args,
-        kwargs=call.kwargs,
+        args=[],
+        kwargs={},
         backend=call.backend,
         errors=[],
         worker_ids=[],
     )
+    update(result, args=call.args, kwargs=call.kwargs)  # the constructor accepts only JSON
+    return result
 
 
 def update(result: TaskResult, **fields: Any) -> None:
@@ -177,18 +183,45 @@ def add_execution(result: TaskResult, execution: ExecutionView) -> None:
 
 def to_stored(value: Any) -> Any:
     """Return a value as it is stored. Raises TypeError or ValueError as Django's backends do."""
-    text = json.dumps(normalize_json(value))
+    try:
+        text = json.dumps(normalize_json(rewrite(value, _refuse_coded) if codecs.hidden else value))
+    except TypeError:
+        return {_CODED: json.dumps(normalize_json(rewrite(value, _encode_coded)))}
     plain = json.loads(text)
-    return plain if _fits(plain, _MAX_DEPTH) and not _is_text(plain) else {_TEXT: text}
+    is_wrapped = _is_text(plain, _TEXT) or _is_text(plain, _CODED)
+    return plain if _fits(plain, _MAX_DEPTH) and not is_wrapped else {_TEXT: text}
 
 
 def from_stored(stored: Any) -> Any:
     """Reverse `to_stored`."""
-    return json.loads(stored[_TEXT]) if _is_text(stored) else stored
+    if _is_text(stored, _CODED):
+        return json.loads(stored[_CODED], object_hook=_decode_coded)
+    return json.loads(stored[_TEXT]) if _is_text(stored, _TEXT) else stored
 
 
-def _is_text(value: Any) -> bool:
-    return type(value) is dict and len(value) == 1 and type(value.get(_TEXT)) is str
+def _refuse_coded(part: Any, _: Any) -> Any:
+    """Django would accept a tuple or a dict with a codec, and lose its class."""
+    if codecs.find(type(part)):
+        raise TypeError
+    return INSIDE
+
+
+def _encode_coded(part: Any, _: Any) -> Any:
+    is_taught = codecs.find(type(part)) or numpy_values.is_scalar_class(type(part))
+    if not is_taught:
+        return INSIDE
+    try:
+        return {_CODED: msgspec.to_builtins(encode_message([part]))}
+    except InvalidRequest as error:
+        raise ValueError(error.detail.partition(": ")[2]) from None
+
+
+def _decode_coded(part: dict[str, Any]) -> Any:
+    return decode_message(ANY, part[_CODED])[0] if list(part) == [_CODED] else part
+
+
+def _is_text(value: Any, key: str) -> bool:
+    return type(value) is dict and len(value) == 1 and type(value.get(key)) is str
 
 
 def _fits(plain: Any, depth: int) -> bool:

@@ -32,6 +32,7 @@ from timeball.client.durable.checkpoint_values import (
 from timeball.client.durable.errors import (
     CheckpointError,
     CheckpointMismatch,
+    CheckpointTypeError,
     ChildFailed,
     ReceiveTimeout,
 )
@@ -48,9 +49,17 @@ from timeball.client.messages import (
     NewJob,
     split_result,
 )
+from timeball.client.tasks.result_type import ResultType
 from timeball.client.times import Duration, caller_level, duration_ms, instant
 from timeball.client.transport.flow import encode_request
-from timeball.client.values.hashes import hash_of_call, hash_of_job
+from timeball.client.values.hashes import (
+    exact_hash_of,
+    hash_of_call,
+    hash_of_job,
+    inputs_of_call,
+    inputs_of_job,
+)
+from timeball.client.values.plain import REMEDY
 from timeball.client.values.value_types import ANY, ValueType, decode_message
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step
@@ -97,6 +106,10 @@ class DurableCall:
         """Return what tells this call from one with other arguments; 0 if its name says it all."""
         return 0
 
+    def exact_hash(self) -> int:
+        """Return a hash of the arguments that `hash` leaves out; 0 if there are none."""
+        return 0
+
     def may_repeat(self, failed: DurableCall) -> bool:  # noqa: ARG002
         """Whether this call may be meant as a retry of one that ended without an outcome."""
         return False
@@ -122,7 +135,7 @@ class ValueCall(DurableCall):
         if not callable(function):
             if inspect.iscoroutine(function):
                 function.close()
-            raise TypeError(
+            raise CheckpointTypeError(
                 f"checkpoint {name!r} needs a function, got {type(function).__name__}; write "
                 f"checkpoint({name!r}, function, *args) instead of calling the function"
             )
@@ -131,6 +144,9 @@ class ValueCall(DurableCall):
 
     def hash(self) -> int:
         return hash_of_call(self._function, self._args, self._kwargs)
+
+    def exact_hash(self) -> int:
+        return exact_hash_of(inputs_of_call(self._function, self._args, self._kwargs)[1])
 
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
@@ -263,7 +279,16 @@ class ChildCall(DurableCall):
         encoded = encode_request([self._job.queue, self._job.payload])
         return hash_of_job(*msgspec.msgpack.decode(encoded))
 
+    def exact_hash(self) -> int:
+        payload = msgspec.msgpack.decode(encode_request([self._job.payload]))[0]
+        return exact_hash_of(inputs_of_job(payload))
+
     async def create(self, blocking: bool) -> Fields:
+        if isinstance(self._decode, ResultType):  # before the child works in vain
+            try:
+                _ = self._decode.type
+            except TypeError as error:
+                raise CheckpointTypeError(f"call {self.name!r}: {error}") from None
         if needs_preparing(self._call.task):
             (self._job,) = prepare([self._call]) if blocking else await aprepare([self._call])
         return self.poll()
@@ -315,14 +340,13 @@ def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> Value
     try:
         return build(source)
     except NameError as error:
-        raise TypeError(
+        raise CheckpointTypeError(
             f"{what}: cannot resolve {error.name!r} in its type; define or import it at module "
             "level, outside of `if TYPE_CHECKING`"
         ) from None
     except TypeError as error:
-        raise TypeError(
-            f"{what} has a type that cannot be stored ({error}); use built-in types, "
-            "dataclasses, msgspec structs or Pydantic models"
+        raise CheckpointTypeError(
+            f"{what} has a type that cannot be stored ({error}); {REMEDY}"
         ) from None
 
 

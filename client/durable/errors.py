@@ -3,6 +3,7 @@
 CheckpointMismatch       the stored checkpoints do not fit the code; retried
 NonRetryable
 ├── CheckpointError      a durable call is misused, or the cluster has refused it
+│   └── CheckpointTypeError  also a TypeError
 └── StoredFailure        every replay raises it again
     ├── ChildFailed
     ├── BlockTimeout     also a TimeoutError
@@ -21,6 +22,10 @@ class CheckpointError(FailsEveryRun):
     The execution becomes a dead letter even if the handler catches this. Fix the code and replay
     it: its checkpoints are kept.
     """
+
+
+class CheckpointTypeError(CheckpointError, TypeError):
+    """A durable call has a type that cannot be stored, which no retry would change."""
 
 
 class CheckpointMismatch(RetriedAnyway):

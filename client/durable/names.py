@@ -6,6 +6,7 @@ step it is, so its value stands.
 
     $repeats-…   this name repeats; written before its second function runs
     $tried-…     this call has used its idempotency key and has raised; it has the call's hash
+    $exact-…     by name, the hashes of the dates, floats and the like that a call's hash leaves out
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from timeball.client.values.simple import is_unicode
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
+_EXACT = "$exact-"
+_PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
 _OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
 
 
@@ -111,6 +114,13 @@ class Changes:
         self._unreached = {name: None for name in table.stored if not name.startswith("$")}
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""
+        facts = [each.value for name, each in table.stored.items() if name.startswith(_EXACT)]
+        self._exact: dict[str, int] = {name: fact[name] for fact in facts for name in fact}
+        self._unstored_exact: dict[str, int] = {}
+        self._inexact: dict[str, DurableCall] = {}
+        """By scoped name, a call that got a value although its exact hash differs."""
+        self._told_apart: set[str] = set()
+        """The names whose repeats differ in their hashes, so that the exact ones do not matter."""
 
     def note_call(self, call: DurableCall) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
@@ -120,6 +130,7 @@ class Changes:
         if not call.call_hash:
             return
         table = self._table.stored
+        self._note_exact(call)
         if _differs(call, table.get(call.name)):
             self._refuse_if_repeated(call)
             self._different[call.scoped_name] = call
@@ -130,6 +141,30 @@ class Changes:
             if is_retry and _differs(call, table.get(tried_marker(call.name))):
                 self._refuse_if_repeated(call)
                 self._warn(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _note_exact(self, call: DurableCall) -> None:
+        """Such a difference is no error, because correct code may pass the current time."""
+        given = call.scoped_name
+        if self._first_hashes.setdefault(given, call.call_hash) != call.call_hash:
+            self._told_apart.add(given)
+        if given in self._told_apart or not (exact := call.exact_hash()):
+            return
+        known, table = self._exact.get(call.name), self._table.stored
+        is_used = call.name in table or (self._has_tried and tried_marker(call.name) in table)
+        if is_used and known not in (None, exact):
+            self._inexact.setdefault(given, call)
+        if call.name not in table and known != exact:
+            self._exact[call.name] = self._unstored_exact[call.name] = exact
+            # Each fact costs a write, so those of a long loop share one.
+            if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
+                self.queue_facts()
+
+    def queue_facts(self) -> None:
+        """Queue the exact hashes that are not stored."""
+        hashes, self._unstored_exact = self._unstored_exact, {}
+        if hashes:
+            name = f"{_EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
+            self._table.add_value_fact(name, hashes)
 
     def _note_repeat(self, call: DurableCall) -> None:
         """A replay may have lost the first item, whose name would then look as if used once."""
@@ -160,11 +195,19 @@ class Changes:
                 "call, it runs again under its new name; keep names while executions are in "
                 "flight. If a loop has lost an item, get its items from a checkpoint"
             )
+        for given, call in list(self._inexact.items()):
+            if given not in self._told_apart and given not in self._different:
+                self._context.warn(
+                    f"checkpoint {call.name!r} was made with another date, time, float or object "
+                    "than in an earlier run, and counts as the same call. If it is another one, "
+                    f"put that value in its name. {_OPT_OUT}"
+                )
         enqueues = self._context.started_work
         if enqueues is not None and enqueues.count and enqueues.has_unmatched:
             self._context.warn(
-                "a replay has enqueued other jobs than an earlier run, so some may be repeats. "
-                "If their arguments change between runs, enqueue them in a checkpoint"
+                "a replay has enqueued other jobs than an earlier run, or made other changes such "
+                "as messages, so some may be repeats. If their arguments change between runs, "
+                "make those calls in a checkpoint"
             )
 
 

@@ -11,25 +11,24 @@ tells which: if the function succeeds, a branch that had reacted no longer makes
 So a *marker* is stored before they go on. Checkpoints are delivered in order, and those between
 the marker and the function's value must all be replayed before the task may go further.
 
-Rebuilding a stored error imports nothing and calls no constructor of the user's. One that would not
-come back with the same class, text and attributes is stored with its name and message only.
+Rebuilding a stored error imports nothing and calls no constructor of the user's. One that holds
+more than plain values is stored as a copy; see `error_copies`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
+import re
 import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from timeball.client.aliases import current_name
 from timeball.client.durable.branches import is_ordered
 from timeball.client.durable.calls import digest_of
 from timeball.client.durable.checkpoint_values import (
@@ -39,15 +38,25 @@ from timeball.client.durable.checkpoint_values import (
     is_raised,
     value_type,
 )
+from timeball.client.durable.error_copies import (
+    Copier,
+    bases_of,
+    builtin_base,
+    error_class,
+    new_error,
+    rebuilt,
+)
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.introspection import has_failed
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
 from timeball.client.messages import Checkpoint
+from timeball.client.sensitive import Masker
 
 KINDS_WITH_EFFECTS = ("value", "call")
 _MARKER = "$failed-"
+_COPY = "copy"
 _MAX_STATE_BYTES = 16 * 1024
 
 
@@ -201,33 +210,76 @@ class Reactions:
 
 def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
     """Return the value to store. It has a "state" only if the error can be rebuilt."""
-    report, kind = failed(error, context), type(error)
+    report, masker = failed(error, context), masker_of(context)
     record: dict[str, Any] = {RAISED_KEY: report.error_type, "message": report.message}
     with suppress(Exception):  # this runs the user's code, such as `__str__`
-        args = list(_builtin_base(kind).__reduce__(error)[1])  # with an OSError's file name
-        state = encode_value(
-            value_type(Any), [kind.__module__, kind.__qualname__, args, vars(error)]
-        )
-        encoded, text = msgspec.msgpack.encode(state), _describe(error)
-        masker = masker_of(context)
-        if len(encoded) <= _MAX_STATE_BYTES and (masker is None or masker.mask(text) == text):
-            copy = _rebuild(msgspec.msgpack.decode(encoded))
-            if type(copy) is kind and _describe(copy) == text:
-                record["state"] = state
+        if (state := _whole_state(error, masker)) is not None:
+            return {**record, "state": state, "bases": bases_of(error)}
+    with suppress(Exception):
+        parts = msgspec.msgpack.decode(msgspec.msgpack.encode(Copier(masker).error(error)))
+        if type(copy := rebuilt(parts, "error", _not_stored)) is type(error):
+            record["state"] = {_COPY: parts, "has_text": _has_same_text(copy, error)}
     return record
 
 
-def decode_error(name: str, record: dict[str, Any], context: ExecutionContext) -> Exception:
-    """Return the exception of checkpoint `name`. Raises `CheckpointError` if that is impossible."""
+def _whole_state(error: Exception, masker: Masker | None) -> Any:
+    """Return the form of an error that comes back with the same class, text and attributes."""
+    kind = type(error)
+    args = list(builtin_base(kind).__reduce__(error)[1])  # with an OSError's file name
+    state = encode_value(value_type(Any), [kind.__module__, kind.__qualname__, args, vars(error)])
+    encoded, text = msgspec.msgpack.encode(state), _describe(error)
+    if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
+        return None
+    copy = _rebuild(msgspec.msgpack.decode(encoded), [])
+    return state if type(copy) is kind and _describe(copy) == text else None
+
+
+def _has_same_text(copy: Exception, error: Exception) -> bool:
+    """Pydantic adds a link to the errors that it raises itself."""
+    with suppress(Exception):
+        return str(copy) == re.sub(r"\n +For further information visit .*", "", str(error))
+    return False
+
+
+def _not_stored(place: str) -> NoReturn:
+    raise LookupError(place)
+
+
+def decode_error(
+    name: str, record: dict[str, Any], context: ExecutionContext, fail: Callable[[str], NoReturn]
+) -> Exception:
+    """Return the exception of checkpoint `name`. `fail` ends the run with a `CheckpointError`."""
+    what, advice = (
+        f"checkpoint {name!r} raised {record[RAISED_KEY]}",
+        how_to_run_again(name, context),
+    )
+
+    def refuse(place: str) -> NoReturn:
+        fail(
+            f"{what}, and the task reads {place} in a replay, which was not stored. Read it "
+            f"inside the function, and return a value or raise a simpler error. {advice}"
+        )
+
     try:
-        error = _rebuild(record["state"])
-        error.add_note(f"This error is stored in {name!r}. {how_to_run_again(name, context)}")
+        state = record["state"]
+        is_copy = isinstance(state, dict) and _COPY in state
+        error: Exception = (
+            rebuilt(state[_COPY], "error", refuse)
+            if is_copy
+            else _rebuild(state, record.get("bases", []))
+        )
+        error.add_note(f"This error is stored in {name!r}. {advice}")
     except Exception:  # noqa: BLE001 (no state, or a deploy has changed the class)
-        raise CheckpointError(
-            f"the task went on after checkpoint {name!r} raised {record[RAISED_KEY]}, and cannot "
-            "resume because that error cannot be rebuilt. Catch it inside the function, and "
-            f"return a value or raise a simpler error. {how_to_run_again(name, context)}"
-        ) from None
+        fail(
+            f"the task went on after {what}, and cannot resume because that error cannot be "
+            f"rebuilt. Catch it inside the function, and return a value or raise a simpler error. "
+            f"{advice}"
+        )
+    if is_copy and not state["has_text"]:
+        context.warn(
+            f"{what}, which a replay raises with a shortened or masked text. If the task decides "
+            "by that text, catch the error inside the function instead"
+        )
     return error
 
 
@@ -239,18 +291,11 @@ def how_to_run_again(name: str, context: ExecutionContext) -> str:
     )
 
 
-def _rebuild(state: Any) -> Exception:
+def _rebuild(state: Any, bases: list[list[str]]) -> Exception:
     module, qualname, args, attributes = decode_value(value_type(Any), state)
-    kind: Any = functools.reduce(getattr, qualname.split("."), sys.modules[current_name(module)])
-    base = _builtin_base(kind)
-    error: Exception = base.__new__(kind, *args)
-    base.__init__(error, *args)
+    error = new_error(error_class([[module, qualname], *bases]), args)
     vars(error).update(attributes)
     return error
-
-
-def _builtin_base(kind: type) -> type[Exception]:
-    return next(x for x in kind.__mro__ if x.__module__ == "builtins" and issubclass(x, Exception))
 
 
 def _describe(error: Exception) -> str:

@@ -260,7 +260,7 @@ class DurableRun:
         """Run the callback of one of the handler's timers."""
         self._interruptions.fire(timer, action)
 
-    async def drain(self) -> None:
+    async def drain(self, outcome: object) -> None:
         """Let the checkpoints and items that the handler has left in flight be stored."""
         self._decision.end()
         await self._waits.drain()
@@ -268,6 +268,7 @@ class DurableRun:
         self._table.streams.close()
         with suppress(Exception):  # `end` looks at what is left
             await self._table.streams.flush(False)
+        await self._table.store_changes(outcome, False)
 
     def end(self, outcome: T | BaseException) -> T | BaseException:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
@@ -276,6 +277,8 @@ class DurableRun:
         if current_loop() is None or self._writer.may_block_loop:
             run_sync(self._return_messages(True))
         outcome = self._table.streams.end(outcome)
+        if current_loop() is None:
+            run_sync(self._table.store_changes(outcome, True))
         if isinstance(outcome, Snooze):
             self._decision.expect(outcome)
         elif not isinstance(outcome, BaseException) or isinstance(
@@ -435,10 +438,7 @@ class DurableRun:
             self._interruptions.note_cancelled(call, task)
 
     def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
-        try:
-            error = decode_error(call.name, copied(stored).value, self._context)
-        except CheckpointError as impossible:
-            self._decision.fail(impossible)
+        error = decode_error(call.name, copied(stored).value, self._context, self._decision.fail)
         self._raised.stored[call.name] = error
         self._names.note_unfinished(call)
         raise error
@@ -465,6 +465,7 @@ class DurableRun:
     def _queue_last_facts(self) -> None:
         """A branch may have caught an error and ended, so that no further call stores it."""
         self._errors.queue_caught(self._raised)
+        self._changes.queue_facts()
         self._queue_interruptions(None)
 
     def _queue_interruptions(self, branch: object) -> None:

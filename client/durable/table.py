@@ -11,6 +11,7 @@ import asyncio
 import logging
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import count
 
 import msgspec
@@ -29,16 +30,22 @@ from timeball.client.errors import (
     from_problem,
 )
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.enqueue_log import ENQUEUED, MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
-from timeball.client.messages import MAX_LOADED_BYTES, Checkpoint, CheckpointKind, CheckpointWrite
+from timeball.client.messages import (
+    MAX_LOADED_BYTES,
+    STREAMS_CHECKPOINT,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointWrite,
+)
 
 log = logging.getLogger("timeball.worker")
 
 ORDER = "$order"
 """Starts the names of the facts of `order`."""
 _MAX_UNSTORED = 256
-_ENQUEUES_PER_VALUE = 200
 
 
 class CheckpointTable:
@@ -166,18 +173,17 @@ class CheckpointTable:
         return any(name.startswith(prefix) for name in list(self._due))
 
     def collect_facts(self) -> bool:
-        """Queue the work that the handler has started. Return whether anything is queued."""
+        """Queue the changes that the handler has made. Return whether anything is queued."""
         enqueues = self._context.started_work
         if enqueues is None:
             return bool(self._due)
-        items = enqueues.take_unstored()
-        for start in range(0, len(items), _ENQUEUES_PER_VALUE):
-            name = f"{ENQUEUED}{self._context.token}-{next(self._numbers)}"
-            self.add_value_fact(name, items[start : start + _ENQUEUES_PER_VALUE])
+        for value in enqueues.take_unstored():
+            self.add_value_fact(f"{ENQUEUED}{self._context.token}-{next(self._numbers)}", value)
         if enqueues.is_incomplete:
             self._context.warn(
-                f"the task has enqueued over {MAX_ENQUEUES:,} jobs or 16 MiB outside a checkpoint, "
-                "and a replay enqueues the rest again; move that into a checkpoint's function"
+                f"the task has enqueued over {MAX_ENQUEUES:,} jobs, messages and other changes, or "
+                "16 MiB, outside a checkpoint, and a replay makes the rest again; move that into a "
+                "checkpoint's function"
             )
         if enqueues.has_transactional:
             self._context.warn(
@@ -185,6 +191,19 @@ class CheckpointTable:
                 "replay does it again; move the whole transaction into a checkpoint's function"
             )
         return bool(self._due)
+
+    async def store_changes(self, outcome: object, blocking: bool) -> None:
+        """If the attempt has failed, store the changes that it made after its last durable call."""
+        enqueues = self._context.started_work
+        is_durable = any(not name.startswith(STREAMS_CHECKPOINT) for name in list(self.stored))
+        if not (isinstance(outcome, Exception) and is_durable and enqueues and enqueues.unstored):
+            return
+        if isinstance(outcome, Snooze) or self._decision.suspension is not None:
+            return
+        self._due.clear()  # the other facts matter only to a run that goes on
+        with suppress(Exception):  # the task's own error matters more
+            self.collect_facts()
+            await self.store_facts(blocking)
 
     async def store_facts(self, blocking: bool) -> bool:
         """Write all that is queued, in order. Return False if the cluster has no room."""

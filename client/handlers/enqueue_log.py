@@ -1,29 +1,47 @@
-"""The jobs and workflows that a run starts outside its checkpoints, so that a replay does not.
+"""The enqueues, messages and other changes of a run outside its checkpoints, which a replay skips.
 
 Any task may go on to a durable call, so each one keeps its encoded requests with their results.
 Only a durable call hashes and stores them. A replay gets the stored result of a request that has
-the same hash, each result once. Any other request is sent: a repeated job is better than none.
+the same hash, each result once, and with a warning if its exact hash differs. Any other request is
+sent: a repeated job is better than none.
 """
 
 from __future__ import annotations
 
+import functools
+import inspect
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, NamedTuple, get_origin, get_type_hints
 
 import msgspec
 
-from timeball.client.api.create_middleware import RESULT_TYPES, Send
+from timeball.client.api.create_middleware import REPLAYABLE, Send
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.durable_methods import INSIDE
-from timeball.client.messages import SMALL_VALUE_BYTES, Checkpoint
+from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED
+from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
+from timeball.client.running import EXECUTION
 from timeball.client.transport.flow import encode_request
-from timeball.client.values.hashes import hash_of, hash_of_job
+from timeball.client.values.hashes import hash_of, hash_of_job, inputs_of_job
+from timeball.client.values.value_types import encode_message
 
 ENQUEUED = "$enqueued-"
 """Starts the name of a checkpoint whose value is a list of hashes with their results."""
 MAX_ENQUEUES = 10_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
+_MAX_RESULT_BYTES = 512 * 1024
+_ITEMS_PER_VALUE = 200
+_EXACT, _OTHER = "$exact", "$result"
+"""The keys that a stored result has for its exact hash, and for itself if it is no struct."""
+_CALLED = {"create": "enqueue", "create_workflow": "a workflow's enqueue"}
+_NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
+
+
+class _Hashes(NamedTuple):
+    hash: int
+    exact: int
 
 
 class Enqueues:
@@ -36,8 +54,8 @@ class Enqueues:
             if checkpoint.name.startswith(ENQUEUED):
                 for request_hash, result in checkpoint.value:
                     self._stored[request_hash].append(result)
-        self.unstored: deque[tuple[str, bytes | int, Any]] = deque()
-        """The method, the request (its hash, if it is large) and the result of each."""
+        self.unstored: deque[tuple[str, bytes | _Hashes, Any]] = deque()
+        """The method, the request (its hashes, if it is large) and the result of each."""
         self.count = self.in_flight = self._bytes = 0
         self.is_incomplete = False
         """Whether it has reached a limit."""
@@ -46,7 +64,7 @@ class Enqueues:
 
     @property
     def has_unmatched(self) -> bool:
-        """Whether an earlier run has started work that this one has not asked for."""
+        """Whether an earlier run has made a change that this one has not asked for."""
         return any(self._stored.values())
 
     async def start(
@@ -57,7 +75,7 @@ class Enqueues:
         send: Send,
         is_transactional: bool,
     ) -> Any:
-        """Make a client's call, except for the work that an earlier run has started."""
+        """Make a client's call, except for what an earlier run has done."""
         inside = INSIDE.get()
         if inside is not None and inside[0].execution_id == self._execution_id:
             return await send(args, kwargs)
@@ -75,11 +93,23 @@ class Enqueues:
         finally:
             self.in_flight -= 1
 
-    def take_unstored(self) -> list[tuple[int, Any]]:
-        """Return the items of the value to store."""
-        taken = [self.unstored.popleft() for _ in range(len(self.unstored))]
-        self._bytes = 0
-        return [(_hash(method, request), msgspec.to_builtins(x)) for method, request, x in taken]
+    def take_unstored(self) -> list[list[tuple[int, Any]]]:
+        """Return the values to store."""
+        values: list[list[tuple[int, Any]]] = []
+        self._bytes = size = 0
+        for _ in range(len(self.unstored)):
+            method, request, result = self.unstored.popleft()
+            hashes = _hashes(method, request)
+            stored = {**_as_dict(result), _EXACT: hashes.exact}
+            if (own := len(msgspec.msgpack.encode(stored))) > _MAX_RESULT_BYTES:
+                self.is_incomplete = True
+                continue
+            if not values or len(values[-1]) == _ITEMS_PER_VALUE or size + own > _MAX_RESULT_BYTES:
+                values.append([])
+                size = 0
+            values[-1].append((hashes.hash, stored))
+            size += own
+        return values
 
     async def _start_many(self, jobs: list[Any], send: Send) -> Any:
         requests = [_encode("create", (), _fields_of(job)) for job in jobs]
@@ -94,13 +124,33 @@ class Enqueues:
         return known
 
     def _take(self, method: str, request: bytes) -> Any:
-        if self._stored and request and (results := self._stored.get(_hash(method, request))):
-            return msgspec.convert(results.popleft(), RESULT_TYPES[method])
-        return None
+        hashes = _hashes(method, request) if self._stored and request else None
+        if hashes is None or not (results := self._stored.get(hashes.hash)):
+            return None
+        same = (each for each in list(results) if each.get(_EXACT, hashes.exact) == hashes.exact)
+        if (stored := next(same, None)) is None:
+            stored = results[0]
+            if not UNCHECKED.get():
+                EXECUTION.get().warn(
+                    f"a replay has called {_CALLED.get(method, method)} with another date, time, "
+                    "float or option than an earlier run. The earlier call stands, and this one "
+                    "was not made. Get such values from a checkpoint, or make the call in a "
+                    "checkpoint that has them in its name. If the difference does not matter, "
+                    "make it inside `with run.unchecked():`"
+                )
+        results.remove(stored)
+        if method == "create_api_key":
+            EXECUTION.get().warn(
+                "a replay gets an API key without its secret, which is never stored; create the "
+                "key and pass it on in one checkpoint's function"
+            )
+        fields = {name: each for name, each in stored.items() if name != _EXACT}
+        return msgspec.convert(fields.get(_OTHER, fields), _result_type(method))
 
     def _add(self, method: str, request: bytes, result: Any) -> None:
-        is_started = getattr(result, "status", "") != "refused"
-        if not (request and is_started and type(result) is RESULT_TYPES[method]):
+        is_refused = getattr(result, "status", "") == "refused"
+        kind = _result_type(method)
+        if not request or is_refused or type(result) is not (get_origin(kind) or kind):
             return
         self.count += 1
         is_large = len(request) > SMALL_VALUE_BYTES
@@ -108,36 +158,87 @@ class Enqueues:
         if self.count > MAX_ENQUEUES or self._bytes > MAX_REQUEST_BYTES:
             self.is_incomplete = True
         else:
-            self.unstored.append((method, _hash(method, request) if is_large else request, result))
+            self.unstored.append(
+                (method, _hashes(method, request) if is_large else request, result)
+            )
+
+
+@functools.cache
+def _result_type(method: str) -> Any:
+    function = inspect.unwrap(REPLAYABLE[method])
+    holder = SimpleNamespace(__annotations__={"it": function.__annotations__["return"]})
+    return get_type_hints(holder, function.__globals__)["it"]
+
+
+def _as_dict(result: Any) -> dict[str, Any]:
+    if isinstance(result, ApiKeyCreated):  # whoever may read the job may read its checkpoints
+        result = msgspec.structs.replace(result, key=None)
+    plain = msgspec.to_builtins(result)
+    return plain if isinstance(plain, dict) else {_OTHER: plain}
 
 
 def _fields_of(job: object) -> dict[str, Any]:
-    return {"queue": getattr(job, "queue", None), "payload": getattr(job, "payload", None)}
+    return msgspec.structs.asdict(job) if isinstance(job, msgspec.Struct) else {}
+
+
+def _options(fields: Mapping[str, Any]) -> msgspec.Raw:
+    with suppress(InvalidRequest):  # the call itself may still accept them
+        given = {name: each for name, each in fields.items() if each and name not in _NOT_OPTIONS}
+        return msgspec.Raw(encode_request(given))
+    return msgspec.Raw(encode_request({}))
 
 
 def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Copy what identifies a request, which its caller may change later; b"" if it is invalid."""
     request: object
-    if method == "create":
-        request = [kwargs.get("queue") or "default", kwargs.get("payload")]
-    elif method == "create_workflow":
-        steps = args[0] if args else kwargs.get("steps")
-        jobs = steps.values() if isinstance(steps, Mapping) else ()
-        request = [list(_fields_of(job).values()) for job in jobs]
-    else:
-        request = [*args, {k: v for k, v in kwargs.items() if k != "request_id"}]
-    try:
+    with suppress(InvalidRequest, TypeError):
+        if method == "create":
+            request = [kwargs.get("queue") or "default", kwargs.get("payload"), _options(kwargs)]
+        elif method == "create_workflow":
+            steps = args[0] if args else kwargs.get("steps")
+            jobs = map(_fields_of, steps.values() if isinstance(steps, Mapping) else ())
+            listed = [[each.get("queue"), each.get("payload"), _options(each)] for each in jobs]
+            request = [listed, _options(kwargs)]
+        else:
+            if method == "send_message":
+                args, kwargs = with_encoded_message(args, kwargs)
+            given = {
+                k: v for k, v in kwargs.items() if k != "request_id" and v is not msgspec.UNSET
+            }
+            request = [*args, given]
         return encode_request(request)
-    except InvalidRequest:
-        return b""
+    return b""
 
 
-def _hash(method: str, request: bytes | int) -> int:
-    if isinstance(request, int):
+def with_encoded_message(
+    args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments of `send_message` with the value as it travels. Raises like it."""
+    others = {name: each for name, each in kwargs.items() if name not in ("value", "value_type")}
+    value = args[2] if len(args) > 2 else kwargs.get("value")
+    encoded = encode_request(encode_message(value, kwargs.get("value_type")))
+    return args[:2], {**others, "value": msgspec.Raw(encoded)}
+
+
+def _hashes(method: str, request: bytes | _Hashes) -> _Hashes:
+    if isinstance(request, _Hashes):
         return request
     decoded = msgspec.msgpack.decode(request)
     if method == "create":
-        return hash_of_job(*decoded)
+        return _Hashes(hash_of_job(*decoded[:2]), _exact_hash_of_job(*decoded[1:]))
     if method == "create_workflow":
-        decoded = [hash_of_job(*job) for job in decoded]
-    return hash_of(method, decoded)
+        jobs, options = decoded
+        exact = _digest([[_exact_hash_of_job(*job[1:]) for job in jobs], options])
+        return _Hashes(hash_of(method, [hash_of_job(*job[:2]) for job in jobs]), exact)
+    return _Hashes(hash_of(method, decoded), _digest(decoded))
+
+
+def _exact_hash_of_job(payload: Any, options: dict[str, Any]) -> int:
+    return _digest([inputs_of_job(payload), options])
+
+
+def _digest(decoded: Any) -> int:
+    """Hash all of a request, also one that is too large for `hash_of`."""
+    with suppress(TypeError):  # only keys that are strings can be sorted
+        return hash_of("", [msgspec.msgpack.encode(decoded, order="sorted")])
+    return hash_of("", [msgspec.msgpack.encode(decoded)])

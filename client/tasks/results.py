@@ -12,6 +12,7 @@ from msgspec.structs import astuple
 
 from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
+from timeball.client.api.create_middleware import replayable
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.destination import (
@@ -177,6 +178,11 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         return next((each for each in reversed(own) if each is not None), None)
 
     async def _cancel(self, force: bool) -> bool:
+        return await self._cancel_by_handle(self.id, force)
+
+    @replayable
+    async def _cancel_by_handle(self, _job_id: str, force: bool) -> bool:
+        """A replay recognises this call by its arguments, and must get the same answer."""
         # The cluster responds "cancelled" to every cancel of a job, not only to the first.
         was_open = await self._state(consistency="strong") not in ENDED
         try:

@@ -91,7 +91,7 @@ class Catalog:
         if found is not None:
             return found
         backend = sys.modules.get("timeball.client.django.backend")
-        if backend is not None and (defined := backend.DEFINED.get(name)):
+        if defined := getattr(backend, "DEFINED", {}).get(name):
             return self._seen.setdefault((queue, name), as_task(defined))
         if self._searched_modules != len(sys.modules):
             self._imported = _by_name(_imported_tasks())

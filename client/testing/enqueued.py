@@ -17,6 +17,7 @@ from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.testing.inline_node import Recorded
+from timeball.client.values.plain import have_equal_parts
 
 _SHOWN = 10
 _short = reprlib.Repr()
@@ -102,8 +103,15 @@ def differences(job: Enqueued, expected: Mapping[str, Any]) -> list[str]:
         f"{name} is {_short.repr(job.args[name]) if name in job.args else 'missing'}, "
         f"not {_short.repr(value)}"
         for name, value in expected.items()
-        if name not in job.args or job.args[name] != value
+        if name not in job.args or not _matches(value, job.args[name])
     ]
+
+
+def _matches(expected: Any, given: Any) -> bool:
+    with suppress(Exception):  # an array has no single truth
+        if (expected == given) is True:
+            return True
+    return have_equal_parts(expected, given)
 
 
 def format_call(name: str, args: Mapping[str, Any]) -> str:

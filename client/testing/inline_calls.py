@@ -76,17 +76,19 @@ async def _run(
 
     CURRENT.set(context)
     observe_handlers(asyncio.get_running_loop())
+    failure: BaseException | None = None
     try:
         result = await call_through(middleware, handle, context)
         if context.durable is not None:
             context.durable.check()
-    except BaseException:
+    except BaseException as error:
+        failure = error
         if context.suspending:  # a cancellation would be taken for the caller's own
             raise Suspended from None
         raise
     finally:
         if context.durable is not None:
-            await context.durable.drain()
+            await context.durable.drain(failure)
     return result
 
 

@@ -1,7 +1,10 @@
 """The hash by which a replay recognises a call: its function's name and its plain arguments.
 
-It is the same in every process and release. Values that differ between two runs of correct code
-are left out: times, floats, and objects that could not be a task's argument.
+It is the same in every process and release. Values that may differ between two runs of correct code
+are left out: times, floats, and objects that are no built-in values or records.
+
+The *exact hash* covers those. A call whose hash matches is the same call, and gets a warning if its
+exact hash differs.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import date, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
 from typing import Any
@@ -21,6 +25,8 @@ from uuid import UUID
 import msgspec
 
 from timeball.client.headers import is_call
+from timeball.client.values.plain import encode_extension
+from timeball.client.values.rewriting import INSIDE
 
 _MAX_PARTS = 10_000
 _MAX_DEPTH = 32
@@ -46,7 +52,14 @@ def hash_of(name: str, arguments: Iterable[object]) -> int:
 def hash_of_call(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> int:
-    """Hash a call. What a lambda or a method is bound to counts too, if it is immutable."""
+    """Hash a call by its `inputs_of_call`."""
+    return hash_of(*inputs_of_call(function, args, kwargs))
+
+
+def inputs_of_call(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> tuple[str, list[Any]]:
+    """Return a call's name and arguments, with the immutable ones that its function is bound to."""
     while isinstance(function, functools.partial):
         args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
         function = function.func
@@ -58,15 +71,64 @@ def hash_of_call(
             with suppress(ValueError):  # it is not assigned yet
                 bound.append(cell.cell_contents)
     arguments = [each for each in bound if each is not None and type(each).__hash__ is not None]
-    return hash_of(str(name), [*arguments, *args, *sorted(kwargs.items())])
+    return str(name), [*arguments, *args, *sorted(kwargs.items())]
 
 
 def hash_of_job(queue: str, payload: Any) -> int:
     """Hash a job by its task and arguments, or else its queue and payload, as they are encoded."""
+    return hash_of(payload["task"] if is_call(payload) else queue, _arguments_of(payload))
+
+
+def inputs_of_job(payload: Any) -> list[Any]:
+    """Return a job's arguments, without the time of the enqueue that a Django task's has."""
+    return [
+        (each[0], {**each[1], "enqueued_at": None})
+        if type(each) is tuple and type(each[1]) is dict and "enqueued_at" in each[1]
+        else each
+        for each in _arguments_of(payload)
+    ]
+
+
+def _arguments_of(payload: Any) -> list[Any]:
     if not is_call(payload):
-        return hash_of(queue, [payload])
+        return [payload]
     args = payload.get("args", {})
-    return hash_of(payload["task"], sorted(args.items()) if isinstance(args, dict) else [args])
+    return sorted(args.items()) if isinstance(args, dict) else [args]
+
+
+def exact_hash_of(arguments: Iterable[object]) -> int:
+    """Hash the parts of the arguments that `hash_of` leaves out; 0 if there are none."""
+    found: list[str] = []
+    for argument in arguments:
+        with suppress(Exception):  # it is cyclic, or the user's class raises
+            found += _left_out(argument, [_MAX_PARTS], 0)
+    return hash_of(",".join(found), ()) if found else 0
+
+
+def _left_out(value: Any, budget: list[int], depth: int) -> list[str]:
+    """Describe the values that could be sent, in an order that is the same in every process."""
+    if isinstance(value, str):
+        return [value] if _TIME.fullmatch(value) else []
+    if isinstance(value, float | date | time | timedelta):
+        return [str(value)]
+    if value is None or isinstance(value, int | bytes):
+        return []
+    budget[0] -= 1
+    if budget[0] < 0 or depth > _MAX_DEPTH:
+        raise _TooLarge
+    inner = functools.partial(_left_out, budget=budget, depth=depth + 1)
+    if isinstance(value, list | tuple):
+        return [text for each in value for text in inner(each)]
+    if isinstance(value, set | frozenset):
+        return sorted(text for each in value for text in inner(each))
+    if (fields := _fields_of(value)) is not None:
+        return sorted(
+            f"{key if isinstance(key, str | int) else ''}:{text}"
+            for key, each in fields.items()
+            for text in inner((key, each))
+        )
+    encoded = encode_extension(value)
+    return [] if encoded is INSIDE else [repr(encoded)]
 
 
 def _describe_argument(value: object) -> str:

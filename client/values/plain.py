@@ -471,10 +471,10 @@ def _is_cache(kind: type, name: str) -> bool:
 
 
 def _is_same(sent: Any, decoded: Any) -> bool:
-    """Like `==`, also for values that hold arrays."""
+    """Like `==`, also for values that hold arrays, or objects that only a codec can compare."""
     if (verdict := _own_verdict(sent, decoded)) is not None:
         return verdict
-    return _is_same_state(sent, decoded)
+    return have_equal_parts(sent, decoded)
 
 
 def _own_verdict(sent: Any, decoded: Any) -> bool | None:
@@ -514,10 +514,11 @@ def _equal(sent: Any, decoded: Any) -> bool:
     state = object.__getstate__(sent)  # the attributes, with those in slots
     if sent is decoded or state is None:
         return sent is decoded
-    return _is_same_state(state, object.__getstate__(decoded))
+    return have_equal_parts(state, object.__getstate__(decoded))
 
 
-def _is_same_state(sent: Any, decoded: Any) -> bool:
+def have_equal_parts(sent: Any, decoded: Any) -> bool:
+    """Return whether two values are the same by the rule for arguments."""
     try:
         return not find_hints("", sent, decoded, {})
     except Altered:

@@ -13,6 +13,8 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin
 
+import msgspec
+
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_STORED_BYTES, TYPES_KEY, ResultTypes, split_result
 from timeball.client.values import codecs, numpy_values
@@ -248,6 +250,8 @@ def encode_message(value: Any, annotation: Any = None) -> Any:
     The rule is that of arguments, but the sender does not know the receiver's annotation. It checks
     the value against its own type instead, and sends what is needed to restore it as `ResultTypes`.
     """
+    if type(value) is msgspec.Raw:  # the process of a task has encoded it
+        return value
     plain, types = _encoded_as(ANY, value)
     kind = None
     if types.altered:

@@ -216,9 +216,10 @@ def _call_hooks(hooks: Hooks, kinds: list[HookKind], run: TaskRun, in_worker_loo
         for hook in hooks.of_run[kind]:
             with logging_errors(kind, hook, run):
                 call_blocking(hook, run, in_worker_loop)
-    database = sys.modules.get("django.db")
-    if database is not None and sys.modules["django.conf"].settings.configured:
-        database.connections.close_all()  # those of this thread, which ends
+    # Another thread may be in the middle of importing it.
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is not None and sys.modules["django.conf"].settings.configured:
+        connections.close_all()  # those of this thread, which ends
 
 
 def _flush() -> None:

@@ -112,7 +112,7 @@ class HandlerRunner:
                 outcome = _caught(error, context)
             if context.durable is not None and not isinstance(outcome, GeneratorExit):
                 with suppress(asyncio.CancelledError):  # the lease was interrupted
-                    await context.durable.drain()
+                    await context.durable.drain(outcome)
                 outcome = context.durable.end(outcome)
             if self._closed or self._loop.is_closed():
                 return

@@ -36,9 +36,9 @@ class _Connection(Borrowed):
     def __init__(self, given: Any) -> None:
         self._given = given
         module = sys.modules.get("sqlalchemy.ext.asyncio")
-        self.is_async = module is not None and isinstance(
-            given, module.AsyncSession | module.AsyncConnection | module.async_scoped_session
-        )
+        # Another thread may be in the middle of importing it.
+        names = ("AsyncSession", "AsyncConnection", "async_scoped_session")
+        self.is_async = any(isinstance(given, getattr(module, name, ())) for name in names)
 
     async def describe(self) -> tuple[str, Database]:
         engine: Engine = await self._run(lambda connection: connection.engine)

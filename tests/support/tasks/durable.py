@@ -51,3 +51,25 @@ def enqueue_blocking() -> list[str]:
 @task(run_in="process")
 def enqueue_in_process() -> list[str]:
     return enqueue_blocking()
+
+
+@task
+async def inbox() -> list[int]:
+    """Return the amounts that it receives until one is None."""
+    amounts = []
+    while (amount := await current_execution().receive("pay", int | None)) is not None:
+        amounts.append(amount)
+    return amounts
+
+
+def send_blocking() -> str:
+    job = inbox.enqueue()
+    job.send_message("pay", 100)
+    for _ in range(2):
+        current_execution().sync.sleep("pause", timedelta(hours=1))
+    return job.id
+
+
+@task(run_in="process")
+def send_in_process() -> str:
+    return send_blocking()

@@ -138,10 +138,10 @@ async def test_a_resumed_saga_takes_the_same_path(error, form):
     assert getattr(again, "code", None) == getattr(first, "code", None)
 
 
-@pytest.mark.parametrize("code", [object(), "x" * 70_000], ids=["object", "large"])
-async def test_a_saga_whose_error_cannot_be_rebuilt_fails_when_it_resumes(code, caplog):
-    with pytest.raises(TaskFailed, match=r"'pay' raised Declined.*cannot be rebuilt"):
-        await run_to_end(saga(Declined(code), "gather")[0])
+async def test_a_saga_whose_error_cannot_be_rebuilt_fails_when_it_resumes(caplog):
+    twins = [type("Twin", (Exception,), {}) for _ in range(2)]  # no name tells them apart
+    with pytest.raises(TaskFailed, match=r"'pay' raised Twin.*cannot be rebuilt"):
+        await run_to_end(saga(twins[0](), "gather")[0])
     assert "it will fail if it has to resume" in caplog.text
 
 

@@ -108,8 +108,10 @@ async def test_a_run_that_is_handling_an_error_is_not_handed_over():
 
 
 async def test_a_run_that_could_not_resume_is_not_handed_over():
+    twins = [type("Twin", (ValueError,), {}) for _ in range(2)]  # no name tells them apart
+
     async def fail() -> None:
-        raise ValueError(object())
+        raise twins[0]
 
     async def body(run, step):
         await step("a")
