@@ -125,8 +125,8 @@ class InlineWorker:
     async def _wait(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Serve a long poll for a result: run jobs and advance the clock until there is one."""
         node, headers = self._node, dict(send.headers)
-        wait_s = int(headers.pop("Prefer").removeprefix("wait="))
-        by_ms = node.cluster.now_ms + wait_s * 1_000
+        wait_s = float(headers.pop("Prefer").removeprefix("wait="))
+        by_ms = node.cluster.now_ms + round(wait_s * 1_000)
         patient_until_s = time.monotonic() + _PATIENCE_S
         while True:
             reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
@@ -302,10 +302,14 @@ class InlineTransport:
         """Send a request for a stream; anything but a success is read whole."""
         execution, is_stream, rest = send.path.partition("/streams/")
         if is_stream and "follow=false" not in rest:  # no job can run while the test reads
-            headers = {"Accept": "application/msgpack", "Prefer": f"wait={_MAX_WAIT_S}"}
+            # A reader with a limit needs a moment to read what exists by then.
+            wait_s = min((send.left_ms - 1) / 1_000, _MAX_WAIT_S) if send.left_ms else _MAX_WAIT_S
+            headers = {"Accept": "application/msgpack", "Prefer": f"wait={wait_s}"}
             wait = send._replace(path=execution, headers={**send.headers, **headers})
             while not has_ended(await self._worker.send(wait, self._blocking)):
-                pass
+                if wait_s < _MAX_WAIT_S:
+                    send = send._replace(path=send.path.replace("follow=true", "follow=false"))
+                    break
         return await self._step(self._node.cluster.way.open(send, self._step))
 
     async def close(self) -> None:

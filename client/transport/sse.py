@@ -165,7 +165,10 @@ async def follow_stream(
     while True:
         try:
             limit_ms = within_deadline(timeout_ms)
-            opened = await _open_fresh(transport, policy, path, query, limit_ms, direct=True)
+            left_ms = 0 if deadline_ms is None else deadline_ms - policy.now_ms()
+            opened = await _open_fresh(
+                transport, policy, path, query, limit_ms, direct=True, left_ms=left_ms
+            )
         except errors.Unavailable:
             within_deadline(0)
             raise
@@ -222,10 +225,11 @@ async def _open_fresh(
     timeout_ms: int,
     *,
     direct: bool = False,
+    left_ms: int = 0,
 ) -> ResponseStream:
     """Open an event stream. A strong read stands in for a `min_index` that a node cannot reach."""
     given = {name: value for name, value in query.items() if value}
-    request = stream_request("GET", target(path, given), EVENT_STREAM)
+    request = stream_request("GET", target(path, given), EVENT_STREAM)._replace(left_ms=left_ms)
     request.headers["Prefer"] = PREFER_INDEX
     has_minimum = given.pop("min_index", None) is not None
     strong = target(path, given | {"consistency": "strong"}) if has_minimum else ""

@@ -21,7 +21,7 @@ from timeball import (
 from timeball.client import Conflict
 from timeball.client.api.sync_client import run_sync
 from timeball.client.transport.flow import HttpCall
-from timeball.testing import RecordingCluster, SyncVirtualCluster, VirtualCluster
+from timeball.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster, VirtualCluster
 
 MINUTE, HOUR = timedelta(minutes=1), timedelta(hours=1)
 app = App("shop", queue="imports")
@@ -275,3 +275,16 @@ def test_http_cancel_with_the_id_of_a_run_does_not_end_its_schedule(cluster):
     with pytest.raises(Conflict, match="one run of a recurring job"):
         run_sync(client.stepped._call(HttpCall("DELETE", f"/v1/jobs/{run}", dict)))
     assert client.job(schedule.job_id).state == "active"
+
+
+def test_reader_of_an_inline_cluster_gets_the_items_before_its_limit():
+    @task
+    async def ask() -> None:
+        current_execution().write("out", "question")
+        await current_execution().receive("answer")
+
+    with ImmediateCluster():
+        items = iter(ask.enqueue().stream("out", wait=MINUTE))
+        assert next(items) == "question"
+        with pytest.raises(TimeoutError):
+            next(items)
