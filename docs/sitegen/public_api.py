@@ -45,6 +45,13 @@ PAGES = {
             "CheckpointMismatch BlockTimeout"
         },
     ),
+    "agents": Page(
+        "Durable agents",
+        {
+            f"{CLIENT}.agents": "uses_durable_calls checkpointed",
+            f"{CLIENT}.agents.pydantic_ai": "Durable",
+        },
+    ),
     "schedules": Page(
         "Schedules and job options",
         {

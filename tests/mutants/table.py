@@ -1,6 +1,7 @@
 """All safety rules and their mutants, by layer."""
 
 from mutants.api import (
+    agent_rules,
     auth_rules,
     client_rules,
     config_rules,
@@ -77,6 +78,7 @@ MUTANTS = (
     *durable_api_rules.RULES,
     *durable_run_rules.RULES,
     *stream_rules.RULES,
+    *agent_rules.RULES,
     *durable_script_rules.RULES,
     *member_rules.RULES,
     *store_rules.RULES,

@@ -60,7 +60,7 @@ def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of a clean environment with the distribution and the extras of its modules."""
     return clean_environment(
         tmp_path_factory.mktemp("clean"),
-        f"{built}[django,otel,pydantic,sentry,server]",
+        f"{built}[django,langgraph,openai-agents,otel,pydantic-ai,sentry,server]",
         *("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"),  # for the plugin and the adapters
     )
 

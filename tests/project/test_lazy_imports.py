@@ -9,6 +9,7 @@ import timeball.client
 
 WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"]
 SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
+FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", "langgraph"]
 OLD_NAMES = """
 import timeball.client as client
 from timeball.client.context import ExecutionContext
@@ -32,15 +33,17 @@ assert client.messages.dead is client.messages.dead_letters
         ),
         ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
+        ("from timeball.client.agents import checkpointed", [*WORKER, *SERVER, "pydantic"]),
         ("import timeball.cluster.cli", [*WORKER, "timeball.client.api", "cryptography.x509"]),
     ],
-    ids=["submitter", "application", "job command", "worker command", "node"],
+    ids=["submitter", "application", "job command", "worker command", "agents", "node"],
 )
 def test_a_program_does_not_import_what_it_does_not_use(program, forbidden):
     command = [sys.executable, "-P", "-c", f"{program}\nimport sys; print(*sys.modules)"]
     loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
     assert "timeball.client.messages" in loaded
-    assert [name for name in forbidden if name in loaded] == []
+    assert [name for name in [*forbidden, *FRAMEWORKS] if name in loaded] == []
+    assert ("timeball.client.agents" in loaded) == ("agents" in program)
 
 
 @pytest.mark.slow

@@ -1,0 +1,32 @@
+"""Rules of the agent integrations: each call gets its own stored result, and is paid for once."""
+
+from mutants.mutant import Mutant
+
+CALLS = "client/agents/calls.py"
+
+RULES = (
+    Mutant(
+        "agent-takes-the-answers-to-another-prompt",
+        "A replay whose runs have shifted fails.",
+        f"{CALLS}::check_prompt",
+        "!= asked and is_repeat",
+        "!= asked and False",
+        ["test_a_replay_with_other_prompts_does_not_pass_silently"],
+    ),
+    Mutant(
+        "agent-hook-repeats-its-effect",
+        "A checkpointed hook runs once.",
+        f"{CALLS}::checkpointed",
+        "await checkpoint(name, functools.partial(function, *args, **kwargs))",
+        "await function(*args, **kwargs)",
+        ["test_hooks_guardrails_and_event_handlers_have_their_effects_once"],
+    ),
+    Mutant(
+        "agent-retries-a-rejected-request",
+        "A request that cannot succeed is not sent again.",
+        "client/agents/retries.py::is_permanent",
+        "400 <= status < 500",
+        "False",
+        ["test_only_an_error_that_can_pass_is_retried"],
+    ),
+)
