@@ -6,7 +6,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from timeball.client import Failure, Workflow, task
+from timeball.client import Cron, Failure, Workflow, task
 from timeball.client.messages import CheckpointWrite, StreamAppend, StreamItem, Success, Suspension
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -50,6 +50,8 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await expect(listed.locator("time")).to_have_count(0)
     await listed.get_by_role("link").click()
     await tab.shows("message “approval”, with no deadline")
+    result = tab.page.locator(".card", has=tab.page.get_by_role("heading", name="Result"))
+    await expect(result).to_contain_text("It has not finished yet.")
     await expect(tab.page.get_by_role("table", name="Unread messages")).to_contain_text(MARKUP)
     rows = tab.page.get_by_role("table", name="Checkpoints").locator("tbody tr")
     await expect(rows.nth(2)).to_contain_text(f'"{MARKUP}"')
@@ -180,3 +182,33 @@ async def test_a_stream_is_followed_live_and_loses_its_discarded_items(open_tab,
     await tab.shows(f"{MARKUP} wrong")
     await append(3, " right", "ask", discard=["ask"])
     await tab.shows(f"{MARKUP} right")
+
+
+CUT_TABLES = """() => [...document.querySelectorAll(".table")]
+    .filter((frame) => frame.scrollWidth > frame.clientWidth).map((frame) => frame.ariaLabel)"""
+NEXT_FRAMES = "async () => { for (const _ of [1, 2, 3]) await new Promise(requestAnimationFrame) }"
+
+
+async def test_no_table_is_cut_off_at_any_width(admin, client):
+    for queue in ("approvals", "customer-notifications-europe-west"):
+        await client.create(queue=queue, payload={"task": "shop.approve", "args": {"order": 7}})
+        [held] = (await client.claim(worker="w", queue=queue, wait_ms=20_000)).executions
+        hold = held.execution_id, held.token
+        await client.write_checkpoints([CheckpointWrite(*hold, "approval", "receive")])
+        await client.suspend([Suspension(*hold, ["approval"])])
+        await client.create(queue=queue)
+    await client.update_queue("approvals", state="paused", max_pending=2, max_concurrency=1_000)
+    await client.put_job("reports.monthly-closing", queue="reports", schedule=Cron("0 3 1 * *"))
+    cut = []
+    for route in ("", "queues", "schedules", "executions?state=unfinished", "workers", "cluster"):
+        await admin.go(route)
+        await expect(admin.page.get_by_role("table").first).to_be_visible()
+        for width in (1920, 1300, 1250, 1000, 770, 320):
+            await admin.page.set_viewport_size({"width": width, "height": 800})
+            await admin.page.evaluate(NEXT_FRAMES)
+            cut += [(route, width, name) for name in await admin.page.evaluate(CUT_TABLES)]
+    assert cut == []
+    await admin.page.set_viewport_size({"width": 1300, "height": 800})
+    await admin.go("")
+    heading = await admin.page.get_by_role("columnheader", name="Running").bounding_box()
+    assert heading["height"] < 60, "no word is broken to make room"

@@ -71,7 +71,7 @@ function details(execution, job) {
       <${Card} title=${payloadTitle}>
         ${loaded(job, (found) => html`<div class="body">${payloadDetails(found?.payload)}</div>`)}
       <//>
-      <${Card} title="Result"><div class="body">${jsonBlock("Result", execution.result)}</div><//>
+      <${Card} title="Result"><div class="body">${result(execution)}</div><//>
     </div>`;
 }
 
@@ -112,6 +112,16 @@ function summary(execution, job) {
     ["Requires", tags(job?.requires)],
     ["Tags", tags(job?.tags)],
   ]);
+}
+
+/**
+ * Only a success has a result, which may be null.
+ * @param {Api.ExecutionView} execution
+ */
+function result(execution) {
+  if (execution.state === "succeeded") return jsonBlock("Result", execution.result);
+  const text = execution.finished_at ? "It ended without a result." : "It has not finished yet.";
+  return html`<p class="muted">${text}</p>`;
 }
 
 /** @param {Api.ExecutionView} execution */
