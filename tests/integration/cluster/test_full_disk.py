@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from support.deployment.files import ROOT
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -224,3 +227,51 @@ async def test_archive_frees_space_for_the_journal_when_the_disk_fills(
         await client.create(payload="the journal has room again")
         free(disk)
         await archive_until(lambda one: one.state == "complete")
+
+
+async def test_runbook_frees_a_disk_that_the_journal_has_filled(small_disks: Path) -> None:
+    runbook = (ROOT / "docs/guides/runbook.md").read_text("utf-8")
+    steps = runbook.partition("\n## A full disk\n")[2].partition("\n## ")[0]
+    (lower,) = re.findall(r"`(min_free_mib = \d+)`", steps)
+    (command,) = re.findall(r"`timeball (cluster snapshot) --url URL`", steps)
+    (gauge,) = re.findall(r"`(timeball_raft_\w+)` is 0", steps)
+    disk = small_disks / "a"
+    subprocess.run(["mount", "-o", "remount,size=150m", disk], check=True)  # noqa: ASYNC221
+    options = {"process": {"min_free_mib": 80}}
+    async with (
+        LocalCluster.in_directory(small_disks, names=("a",), **options) as cluster,
+        Client(cluster.urls) as client,
+        aiohttp.ClientSession() as session,
+        asyncio.timeout(4 * LIMIT_S),
+    ):
+        url, config = cluster.urls[0], cluster.config_of("a")
+
+        async def restart_with(old: str, new: str) -> None:
+            await cluster.kill("a")
+            config.write_text(config.read_text().replace(old, new))
+            await cluster.start_node("a")
+            await cluster.wait_ready()
+
+        async def snapshot() -> None:
+            program = Path(sys.executable).with_name("timeball")
+            process = await asyncio.create_subprocess_exec(program, *command.split(), "--url", url)
+            assert await process.wait() == 0
+            while await metric(session, url, gauge):  # noqa: ASYNC110 — a process
+                await asyncio.sleep(0.05)
+
+        job_id = (await client.create(queue="kept")).job_id
+        while shutil.disk_usage(disk).free > 79 * 2**20:
+            body = {"payload": "x" * 1_000_000}
+            async with session.patch(f"{url}/v1/jobs/{job_id}", json=body) as answer:
+                if answer.status == 507:
+                    break
+        await create_until(session, [url], 507)
+
+        await restart_with("min_free_mib = 80", lower)
+        await snapshot()
+        await client.create(queue="any")
+        await snapshot()
+        assert shutil.disk_usage(disk).free > 100 * 2**20
+        await restart_with(lower, "min_free_mib = 80")
+        assert (await client.job(job_id)).queue == "kept"
+        await client.create(queue="after")
