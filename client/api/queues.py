@@ -31,6 +31,11 @@ def expect_key_limit(queue: str) -> None:
     _warned.add((queue, "key_limit"))
 
 
+def expect_worker(queue: str) -> None:
+    """Do not warn that a queue has had no worker: the cluster may not know this process's yet."""
+    _warned.add((queue, "worker"))
+
+
 def warn_of_queue(queue: str, lacks: Iterable[str]) -> None:
     """Log each cause once, with the caller's line. The job exists, so nothing may be raised."""
     for cause in lacks:

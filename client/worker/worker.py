@@ -28,6 +28,7 @@ from timeball.client.api.current import (
     working_with,
 )
 from timeball.client.api.job_keywords import as_tags
+from timeball.client.api.queues import expect_worker
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
@@ -216,6 +217,7 @@ class Worker:
         if prefetch is not None and not 0 <= prefetch <= 100_000:
             raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
         self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks)
+        expect_worker(queue)
 
     @property
     def counts(self) -> Counter[str]:

@@ -291,6 +291,19 @@ async def test_key_is_not_warned_of_if_a_limit_is_set_or_declared(cluster, caplo
     assert warnings(caplog) == []
 
 
+@virtual
+async def test_queue_of_a_worker_that_has_not_reached_the_cluster_yet_is_not_warned_of(caplog):
+    client, app = (await AuthNodes().start()).client(), release()
+    client._warn_of = queue_calls.warn_of_queue  # as with a real cluster
+    worker = Worker(client, tasks=app)
+    job = await app.ingest.submit(client)
+    await client.create(queue="improts")
+    async with worker:
+        await job.result()
+    (warning,) = warnings(caplog)
+    assert "no worker has ever served queue 'improts'" in warning
+
+
 async def test_unserved_queue_is_reported_but_not_logged_in_a_test_cluster(cluster, caplog):
     await run_briefly(cluster.api, release())
     await cluster.api.claim(worker="by-http", queue="raw")
