@@ -8,6 +8,7 @@ in the attention list.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -36,6 +37,8 @@ SHOWN_S: Final = 3_600.0
 """How long after its latest failure a view needs attention."""
 LOG_INTERVAL_S: Final = 60.0
 """A view that fails at every entry logs this often."""
+RETRY_S: Final = 1.0
+"""The pause before a rebuild that has failed is tried again."""
 
 
 class StateObserver(Observer):
@@ -66,18 +69,27 @@ class DerivedViews:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.failures = {view: Failures() for view in VIEWS}
+        self._retrying: set[Callable[[], None]] = set()
 
     def failed(self, view: str, error: Exception, drop: Callable[[], None] | None = None) -> None:
-        """Report a failure, and call `drop` to discard what the view has derived."""
+        """Report a failure, and call `drop`, until it succeeds, to discard what was derived."""
         failures, now_s = self.failures[view], self._clock()
         failures.count += 1
         failures.error_type, failures.at_s = type(error).__name__, now_s
         if now_s - failures.logged_s >= LOG_INTERVAL_S:
             failures.logged_s = now_s
             _log.error("derived view failed and will be rebuilt: %s", view, exc_info=error)
-        if drop is not None:
-            with self.guard(view):
-                drop()
+        if drop is not None and drop not in self._retrying:
+            self._drop(view, drop)
+
+    def _drop(self, view: str, drop: Callable[[], None]) -> None:
+        self._retrying.discard(drop)
+        try:
+            drop()
+        except Exception as error:  # noqa: BLE001 — the view would stay stale
+            self.failed(view, error)
+            self._retrying.add(drop)
+            asyncio.get_running_loop().call_later(RETRY_S, self._drop, view, drop)
 
     @contextmanager
     def guard(self, view: str, drop: Callable[[], None] | None = None) -> Iterator[None]:

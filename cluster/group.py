@@ -332,8 +332,9 @@ class RaftGroup(StateObserver):
             self._bulk.check()
 
     def on_failed(self, index: int) -> None:  # noqa: ARG002
-        """Rebuild the leader's work."""
+        """Rebuild the leader's work, and whatever a change of the members has left undone."""
         self._rebuild()
+        self.on_members(self.consensus.members)
 
     def on_members(self, members: Members) -> None:
         """Let the other nodes' clocks outvote this one, once there are any."""

@@ -64,11 +64,18 @@ class Roster(Observer):
 
     def on_members(self, members: Members) -> None:
         """Use the new addresses from now on."""
+        self._follow(members, always_notify=False)
+
+    def on_failed(self, index: int) -> None:  # noqa: ARG002
+        """Read the members again, and repeat the callbacks: some may have missed the change."""
+        self._follow(self._replica.members, always_notify=True)
+
+    def _follow(self, members: Members, *, always_notify: bool) -> None:
         nodes = self._settings.nodes
         if members.index:
             nodes = tuple(map(self._as_node, members.nodes))
             nodes += () if self._me.name in members else (self._me,)
-        if nodes != self.nodes:
+        if always_notify or nodes != self.nodes:
             self.nodes = nodes
             self._urls |= {node.name: node.http_url for node in nodes}
             self._urls[self._me.name] = self._me.http_url  # a move takes effect at its restart

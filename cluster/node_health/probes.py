@@ -51,6 +51,12 @@ class Probe:
         """Stop checking."""
         self._task.cancel()
 
+    @property
+    def error(self) -> BaseException | None:
+        """What has ended the checks, if a bug has."""
+        task = self._task
+        return task.exception() if task.done() and not task.cancelled() else None
+
     async def _run(self) -> None:
         misses = 0
         while True:

@@ -16,10 +16,18 @@ RULES = (
     Mutant(
         "a-failed-view-is-kept",
         "A derived view that has raised is dropped.",
-        "cluster/derived.py::DerivedViews.failed",
+        "cluster/derived.py::DerivedViews._drop",
         "drop()",
         "pass",
         ["test_view_that_fails_is_rebuilt_and_reported"],
+    ),
+    Mutant(
+        "a-failed-rebuild-is-not-repeated",
+        "A view whose rebuild fails is rebuilt again.",
+        "cluster/derived.py::DerivedViews._drop",
+        "asyncio.get_running_loop().call_later(RETRY_S, self._drop, view, drop)",
+        "pass",
+        ["test_roster_that_fails_at_a_change_of_the_members_catches_up"],
     ),
     Mutant(
         "a-proposer-halts-the-node",

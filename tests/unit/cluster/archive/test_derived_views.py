@@ -1,18 +1,22 @@
 """A bug in anything that is only derived from the state halts no node and loses no job."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from support.raft_harness import virtual
 from timeball.client import After, Cron, Success
 from timeball.cluster import derived
+from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import node_metrics
 from timeball.cluster.monitoring.activity import QueueActivity
 from timeball.cluster.monitoring.metrics import DispatchInstruments
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
+from timeball.cluster.node_health.probes import INTERVAL_S, Probe
 from timeball.cluster.raft.group_commit import GroupCommit
+from timeball.cluster.raft.observer import Observer
 from timeball.cluster.schedule_health import ScheduleJudge
 from timeball.cluster.search import pending
 from timeball.cluster.services.completion_waiters import CompletionWaiters
@@ -104,6 +108,51 @@ async def test_view_that_always_fails_logs_once_a_minute(history_nodes, bug, vie
     assert [node.group.halt_reason for node in nodes.nodes.values()] == [None] * 3
     assert len(view_failures) == 3
     assert (await failures(nodes.nodes["a"]))[derived.EVENTS] >= 60
+
+
+@pytest.mark.parametrize("times", [1, 3])
+@pytest.mark.parametrize("where", ["roster", "callback"])
+@virtual
+async def test_roster_that_fails_at_a_change_of_the_members_catches_up(
+    history_nodes, bug, where, times
+):
+    nodes = history_nodes("abc")
+    client = await nodes.ready()
+    roster, told = (await nodes.serving()).group.roster, SimpleNamespace(names=[])
+    told.tell = lambda members: setattr(told, "names", [one.name for one in members])
+    roster.on_change.append(lambda members: told.tell(members))
+    first, second = [name for name in "abc" if name != roster.name]
+    bug(*((roster, "_as_node") if where == "roster" else (told, "tell")), times=2 * times)
+    await client.remove_member(second)
+    await asyncio.sleep(2 * times + 1)
+    assert [one.name for one in roster.nodes] == told.names == sorted([roster.name, first])
+
+
+@virtual
+async def test_check_of_a_peers_address_that_fails_is_started_again(history_nodes, bug):
+    nodes = history_nodes("ab")
+    await nodes.ready()
+    checking = [asyncio.create_task(one.check_health()) for one in nodes.nodes.values()]
+    bug(Probe, "_is_target")
+    await asyncio.sleep(3 * INTERVAL_S)
+    probes = [one.group.roster.health._probes for one in nodes.nodes.values()]
+    assert [probe._task.done() for each in probes for probe in each.values()] == [False] * 2
+    for task in checking:
+        task.cancel()
+
+
+@virtual
+async def test_every_observer_that_keeps_something_can_rebuild_it(history_nodes):
+    nodes = history_nodes()
+    await nodes.ready()
+    observers = nodes.nodes["a"].group.consensus._observers
+    kinds = {type(one._observer) for one in observers if isinstance(one, derived._Contained)}
+    without = {
+        kind
+        for kind in kinds
+        if kind.on_failed is Observer.on_failed and kind.on_installed is Observer.on_installed
+    }
+    assert without == {CatchUp}, "which asks the leader for the index that it lacks"
 
 
 @virtual
