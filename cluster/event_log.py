@@ -63,7 +63,7 @@ class LoggedEvent(NamedTuple):
     happening: RawEvent
     task: str = ""
     step_queues: tuple[str, ...] = ()
-    """If the job has steps, their queues. A reader needs those too."""
+    """The queues of the job's steps, or the target of a bulk move. A reader needs those too."""
 
 
 class Counts(msgspec.Struct):

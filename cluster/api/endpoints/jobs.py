@@ -89,12 +89,10 @@ class _PendingBatch:
 class PendingCreate(Deferred):
     """The creation of a single job, waiting for its commit."""
 
-    def __init__(
-        self, services: Services, request_id: str, parsed: ParsedJob, checksum: int
-    ) -> None:
+    def __init__(self, call: ApiCall, request_id: str, parsed: ParsedJob, checksum: int) -> None:
         operation = operations.CreateJobs(request_id, [parsed.job], checksum)
-        super().__init__(services.propose(operation))
-        self._services = services
+        super().__init__(call.services.propose(operation))
+        self._call = call
         self._recurs = parsed.recurs
         self._over = parsed.over
         self._warnings = parsed.warnings
@@ -103,8 +101,8 @@ class PendingCreate(Deferred):
         result: JobsCreated = self.promise.result()
         created = _results_of(result, 1)[0]
         if created.status not in _EXISTING:
-            raise create_error(self._services, created, "", self._over)
-        message = render_created(self._services, created, self._recurs, self._warnings)
+            raise create_error(self._call.services, created, "", self._over)
+        message = render_created(self._call, created, self._recurs, self._warnings)
         is_new = created.status is _CREATED and not result.repeated
         headers = {"Location": f"/v1/jobs/{message.job_id}"}
         return HandlerResult(message, 201 if is_new else 200, headers)
@@ -149,7 +147,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
         body = call.scope.confine(body, "", key)
     parser = JobParser(services, request_id, key, checksummed=True)
     parsed = parser.build(body, "")
-    return PendingCreate(services, request_id, parsed, parser.checksum)
+    return PendingCreate(call, request_id, parsed, parser.checksum)
 
 
 @endpoints.post(
@@ -173,7 +171,7 @@ async def create_jobs(call: ApiCall) -> HandlerResult:
     for result, size in zip(await all_results(batch.proposed), batch.sizes, strict=True):
         created += _results_of(result, size)
     minimal = prefers_minimal(call.request)
-    results = await _render_batch(services, batch, created, minimal)
+    results = await _render_batch(call, batch, created, minimal)
     message = messages.JobsCreated(results, services.applied_index)
     return HandlerResult(message, headers={APPLIED: MINIMAL} if minimal else {})
 
@@ -211,9 +209,10 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
 
 
 async def _render_batch(
-    services: Services, batch: _PendingBatch, created: list[Created], minimal: bool
+    call: ApiCall, batch: _PendingBatch, created: list[Created], minimal: bool
 ) -> list[messages.JobCreated]:
     """Render each job's result. If `minimal`, omit jobs that were created without a warning."""
+    services = call.services
     time_slice = services.time_slice
     await time_slice.begin()
     results: list[messages.JobCreated] = []
@@ -223,7 +222,7 @@ async def _render_batch(
             continue
         recurs, place = number in batch.timetables, number if minimal else None
         if result.status in _EXISTING:
-            results.append(render_created(services, result, recurs, warnings, place))
+            results.append(render_created(call, result, recurs, warnings, place))
         else:
             over = batch.timetables.get(number)
             problem = create_error(services, result, _PREFIXES[number], over).problem()
@@ -235,16 +234,16 @@ async def _render_batch(
 
 
 def render_created(
-    services: Services,
+    call: ApiCall,
     created: Created,
     recurs: bool,
     warnings: list[str] | None,
     place: int | None = None,
 ) -> messages.JobCreated:
     """Return the response for a job that exists."""
-    job, nominal_ms = created.job, created.nominal_ms
+    services, job, nominal_ms = call.services, created.job, created.nominal_ms
     # A duplicate may refer to an earlier job, whose schedule has a different anchor.
-    stored = services.state.job(job)
+    stored = call.job(job)
     if stored is not None and recurs and stored.timetable is not None:
         fires = render_first_fires(stored.timetable, nominal_ms)
     elif stored is not None and stored.options.debounce is not None:

@@ -23,7 +23,6 @@ from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.api.writes import Write
 from timeball.cluster.background.notifications import Composer, latest_error
 from timeball.cluster.log_time import format_duration
-from timeball.cluster.services.node import Services
 from timeball.cluster.state.apply.notification_counts import error_type_of
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import feature_levels, notifications, operations
@@ -111,7 +110,7 @@ async def list_rules(call: ApiCall) -> messages.NotificationRuleList:
     await call.wait_until_fresh()
     services, scope = call.services, call.patterns or ()
     rules = [rule for _, rule in sorted(services.state.notification_rules.items())]
-    views = [rule_view(services, rule) for rule in rules if rule.definition.is_within(scope)]
+    views = [rule_view(call, rule) for rule in rules if rule.definition.is_within(scope)]
     return messages.NotificationRuleList(views, services.applied_index)
 
 
@@ -254,7 +253,7 @@ def _check_mail(args: dict[str, Any]) -> None:
 # --- rendering ---------------------------------------------------------------------------------
 
 
-def rule_view(services: Services, rule: NotificationRule) -> messages.NotificationRuleView:
+def rule_view(call: ApiCall, rule: NotificationRule) -> messages.NotificationRuleView:
     """Render a rule with its state."""
     definition, incident = rule.definition, rule.incident
     condition, job, options = definition.condition, definition.job, definition.job.options
@@ -283,7 +282,7 @@ def rule_view(services: Services, rule: NotificationRule) -> messages.Notificati
         count=rule.count + (incident.total if incident else 0),
         unreported=rule.count,
         subjects=incident.subjects if incident else (),
-        last_notification=_last_delivery(services, rule),
+        last_notification=_last_delivery(call, rule),
     )
 
 
@@ -298,31 +297,30 @@ def describe(condition: Condition) -> str:
     return f"{text} ({'; '.join(filters)})" if filters else text
 
 
-def _last_delivery(
-    services: Services, rule: NotificationRule
-) -> messages.NotificationDelivery | None:
+def _last_delivery(call: ApiCall, rule: NotificationRule) -> messages.NotificationDelivery | None:
     """A later test is shown instead, unless it would hide a notification that is on its way."""
     last, test = rule.last, rule.test
     if test is not None and (last is None or (last.outcome and test.job > last.job)):
-        return _delivery(services, rule, test)
-    return None if last is None else _delivery(services, rule, last)
+        return _delivery(call, rule, test)
+    return None if last is None else _delivery(call, rule, last)
 
 
-def _delivery(
-    services: Services, rule: NotificationRule, sent: Sent
-) -> messages.NotificationDelivery:
-    execution = services.state.execution(sent.job, sent.nominal_ms)
-    state, error = EXECUTION_STATE_NAMES[ExecutionState(sent.outcome)], sent.error_type
+def _delivery(call: ApiCall, rule: NotificationRule, sent: Sent) -> messages.NotificationDelivery:
+    """A limited key gets only the outcome of a job that may have been moved to another queue."""
+    services = call.services
+    execution = services.state.execution(call.accessible_id(sent.job), sent.nominal_ms)
+    state = EXECUTION_STATE_NAMES[ExecutionState(sent.outcome)]
+    error = sent.error_type if call.scope is None else "see its execution"
     if execution is not None:
         state, (message, _) = execution_state(execution), latest_error(execution)
-        error = ": ".join(filter(None, (error_type_of(execution), message.partition("\n")[0])))
+        error = ": ".join(filter(None, (error_type_of(execution), messages.first_line(message))))
     waited_ms, problem = services.now_ms() - sent.created_ms, ""
     if state == "dead":
         problem = f"Its job is dead: {error}"
     elif state == "retry":
         problem = f"Its job failed and is being retried: {error}"
-    elif state == "scheduled" and waited_ms >= LATE_MS:
-        queue = rule.definition.job.queue
+    elif execution is not None and state == "scheduled" and waited_ms >= LATE_MS:
+        queue = execution.job.queue
         problem = f"It has waited for {format_duration(waited_ms)} for a worker of queue {queue}"
     return messages.NotificationDelivery(
         execution_id=encode_execution_id(str(sent.job), sent.nominal_ms),

@@ -192,7 +192,7 @@ def _render(
         case RowReceipt():
             created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
             recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)
-            job = render_created(services, created, recurs, warnings)
+            job = render_created(call, created, recurs, warnings)
             return messages.RowResult("accepted", job=job)
         case WorkflowResult(status=ChangeStatus.CREATED | ChangeStatus.UNCHANGED):
             is_new, name = outcome.status is ChangeStatus.CREATED, encode_workflow_id(outcome.id)

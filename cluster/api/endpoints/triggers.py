@@ -247,7 +247,7 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     settings["task"] = "" if called_task(payload) else job.options.task
     copy = messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
     parser = JobParser(services, request_id, checksummed=True)
-    pending = PendingCreate(services, request_id, parser.build(copy, ""), parser.checksum)
+    pending = PendingCreate(call, request_id, parser.build(copy, ""), parser.checksum)
     await all_results([pending.promise])
     return pending.finish()
 

@@ -107,9 +107,10 @@ def _end(store: Store, action: BulkAction, state: str) -> None:
     action = replace(action, state=state, finished_ms=store.log_time_ms)
     store.bulk_actions.put(action)
     request, what = action.request, f"{AUDITED_AS} {action.id} {summary(action)}"
-    store.events.add(
-        EventKind.ADMIN_ACTION, 0, request.queue, 0, 0, 0, action.changed, 0, request.key_name, what
-    )
+    kind, who = EventKind.ADMIN_ACTION, request.key_name
+    store.events.add(kind, 0, request.queue, action.id, 0, 0, action.changed, 0, who, what)
+    if request.to_queue:
+        store.events.note_target(action.id, request.to_queue)
 
 
 def summary(action: BulkAction) -> str:

@@ -82,7 +82,7 @@ the error type of a failure. For a job the rest is
 
 where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`. An
 `ADMIN_ACTION` has a count of items, the API key's name as the name, and "ACTION TARGET" as why.
-For a workflow or one of its steps the rest is
+That of a bulk action has its id as the job id. For a workflow or one of its steps the rest is
 
     step's state, queue, step's job id, nominal time, workflow id, number of steps, 0, name, why
 """
@@ -118,7 +118,7 @@ class EventBatch:
         self._tasks: dict[int, int] = {}
         """For each job that has a task, the index of its name in the string table."""
         self._step_queues: dict[int, tuple[str, ...]] = {}
-        """For each recurring job that has steps, their queues."""
+        """For each recurring job that has steps, their queues. For a bulk move, its target."""
         self._queue = ""
         self._queue_place: i64 = 0
         self._who = ""
@@ -182,6 +182,10 @@ class EventBatch:
             self._tasks[job.id] = self._place_of(task)
         elif job.recurrence is not None and job.options.workflow is not None:
             self._step_queues[job.id] = job.options.workflow.queues
+
+    def note_target(self, action_id: int, queue: str) -> None:
+        """Record that the event of a bulk action names a second queue."""
+        self._step_queues[action_id] = (queue,)
 
     def step_queues_of(self, job_id: int) -> tuple[str, ...]:
         """Return the queues of the steps of a job that has an event in this batch."""

@@ -170,6 +170,14 @@ RULES = (
         OPEN,
     ),
     Mutant(
+        "auth-event-names-the-target-of-a-move",
+        "The event of a bulk move needs both queues.",
+        "cluster/state/bulk/steps.py::_end",
+        "if request.to_queue:",
+        "if False:",
+        ["test_event_of_a_bulk_move_needs_both_queues"],
+    ),
+    Mutant(
         "auth-stream-outlives-key",
         "An event stream ends with its key.",
         f"{ENDPOINTS}/events.py::_Subscription.parts",

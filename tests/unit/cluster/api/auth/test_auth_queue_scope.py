@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from support.auth_nodes import AuthNodes
+from support.auth_nodes import AuthNodes, notification_rule, read_stream, sample
 from support.raft_harness import virtual
+from timeball.cluster.api.routes import ENDPOINTS
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
@@ -183,3 +186,55 @@ async def test_schedule_declaration_reveals_nothing_about_a_hidden_job_of_the_sa
     assert reply.body["results"] == [
         {"name": "red.report", "status": "refused", "detail": "another queue uses this name"}
     ]
+
+
+async def move_everything(nodes, source, target):
+    move = {"action": "move", "filter": {"queue": source}, "to_queue": target}
+    action = await nodes.admin("POST", "/v1/bulk", move)
+    assert (await nodes.admin("GET", f"/v1/bulk/{action['bulk_id']}?wait_ms=1000"))["changed"]
+    return action["bulk_id"]
+
+
+@virtual
+async def test_event_of_a_bulk_move_needs_both_queues():
+    nodes, keys = await two_tenants()
+    both = await nodes.create_key("both", "read", queues=["red", "blue"])
+    await nodes.admin("POST", "/v1/jobs", {"queue": "red"})
+    await move_everything(nodes, "red", "blue")
+
+    async def events(key):
+        return await read_stream(
+            await nodes.ask(key, "GET", "/v1/events?after=oldest&follow=false")
+        )
+
+    assert b"to blue finished" in await events(both)
+    assert b"blue" not in await events(keys["red"])
+    assert b"red" not in await events(keys["blue"])
+
+
+@virtual
+async def test_no_response_tells_of_the_queue_to_which_jobs_were_moved():
+    nodes, keys = await two_tenants()
+    key, create = keys["red"], ("POST", "/v1/jobs", {"queue": "red", "concurrency_key": "k"})
+    job = (await nodes.ask(key, *create, timeball_request_id="1")).body
+    await nodes.ask(key, "PUT", "/v1/notification-rules/rule", notification_rule("red"))
+    await nodes.ask(key, "POST", "/v1/notification-rules/rule/test")
+    waiting = asyncio.create_task(
+        nodes.ask(key, "GET", f"/v1/executions/{job['execution_id']}", prefer="wait=5")
+    )
+    bulk_id = await move_everything(nodes, "red", "blue")
+    claim = {"queue": "blue", "worker": "blue", "max_executions": 9}
+    for lease in (await nodes.admin("POST", "/v1/claims", claim))["executions"]:
+        failure = {"token": lease["token"], "error_type": "blue", "non_retryable": True}
+        await nodes.admin("POST", f"/v1/executions/{lease['execution_id']}/fail", failure)
+    assert (await waiting).status == 404
+
+    ids = {"queue": "red", "token": 1, "request_id": "1", "name": "rule", "bulk_id": bulk_id}
+    ids |= {"job_id": job["job_id"], **dict.fromkeys(("execution_id", "dead"), job["execution_id"])}
+    leaks = []
+    for endpoint in sorted(ENDPOINTS, key=lambda one: one.method != "GET"):
+        reply = await nodes.ask(key, *sample(endpoint, ids))
+        if b"blue" in (await read_stream(reply) if reply.response.stream else reply.response.body):
+            leaks.append(endpoint.id)
+    repeated = (await nodes.ask(key, *create, timeball_request_id="1")).body
+    assert (leaks, repeated["job_id"], repeated.get("queue_lacks", [])) == ([], job["job_id"], [])
