@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from timeball.client.messages import HealthStatus
+from timeball.client.messages import HealthStatus, clip, first_line
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
@@ -207,7 +207,7 @@ def _error_of(run: Execution) -> str:
         return ""
     if attempt.error is None or not attempt.error.error_type:
         return f": {attempt.outcome.name.lower().replace('_', ' ')}"
-    message = attempt.error.message.partition("\n")[0][:_MAX_MESSAGE]
+    message = clip(first_line(attempt.error.message), _MAX_MESSAGE)
     return f": {attempt.error.error_type}{message and ': '}{message}"
 
 

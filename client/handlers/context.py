@@ -23,7 +23,7 @@ from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
 from timeball.client.handlers.durable_methods import Durable, DurableMethods
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.headers import headers_in, is_reserved
-from timeball.client.messages import Delivery, NewStep, StepContext
+from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
 from timeball.client.sensitive import Masker, arguments_in, names_in
@@ -357,7 +357,7 @@ class ExecutionContext(DurableMethods):
             raise TypeError(f"warn takes a string, got {type(text).__name__}")
         if (masker := self.masker()) is not None:
             text = masker.mask(text)
-        text = text[:_MAX_WARNING_CHARS].encode(errors="replace").decode()
+        text = clip(text, _MAX_WARNING_CHARS).encode(errors="replace").decode()
         delivered = self.delivery.durable
         with _lock:
             known = self.warnings or ()

@@ -134,3 +134,14 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """Events after this log index are still retained."""
     replaced_by: str = ""
     """The id of the execution that runs in place of one that was withdrawn."""
+
+
+def clip(text: str, max_length: int) -> str:
+    """Cut a text to at most `max_length` characters, and mark the cut."""
+    return text if len(text) <= max_length else text[: max_length - 1] + "…"
+
+
+def first_line(text: str) -> str:
+    """Return the first line of a text, and mark that more follows."""
+    line, _, rest = text.partition("\n")
+    return f"{line} …" if rest.strip() else line

@@ -11,7 +11,7 @@ from html import escape
 from urllib.parse import quote
 
 from timeball.client.logs import printable
-from timeball.client.messages import Notification, NotificationExample
+from timeball.client.messages import Notification, NotificationExample, clip
 
 _MAX_CHAT_MESSAGE = 1_900
 """In UTF-16 code units. Discord has the lowest limit, 2,000, and rewrites the links first."""
@@ -24,7 +24,7 @@ _SLACK_ACTIVE = re.compile(r"(?<=@)|(?<=:)(?=//)|(?<=www)(?=\.)|(?<=\])(?=\()", 
 def subject(notification: Notification) -> str:
     """Return one line for a mail header, in which nothing reads as an encoded word."""
     line = printable(f"[{notification.cluster}] {notification.title}")
-    return line.replace("=?", "= ?")[:200]
+    return clip(line.replace("=?", "= ?"), 200)
 
 
 def plain_text(notification: Notification) -> str:
@@ -84,7 +84,7 @@ def _slack_message(notification: Notification, shown: int, width: int) -> str:
 def _slack(text: str, width: int) -> str:
     """Keep text on one line, within its code span, and free of mentions and links."""
     line = printable(" ".join(text.split())).replace("`", "'")
-    line = line if len(line) <= width else line[: width - 1] + "…"
+    line = clip(line, width)
     return escape(_SLACK_ACTIVE.sub("\u200b", line), quote=False)
 
 

@@ -38,7 +38,8 @@ from timeball.cluster.state.snapshot.writer import job_fields
 
 PART_BYTES: Final = 512 * 1024
 """The rows of an entry are cut into parts of about this size, by `sizes.kept_bytes`."""
-_MESSAGE_CHARS: Final = 300
+MESSAGE_CHARS: Final = 300
+"""How much of an error message a row has outside its record."""
 _REMOVAL_BYTES: Final = 100
 _PLACES: Final[int] = 1 << rows.PLACE_BITS
 _RECURRENCE: Final = JobRecord.__struct_fields__.index("recurrence")
@@ -203,7 +204,7 @@ class Capture:
                 if last is not tries:
                     labels += (rows.RETRIED,)
             if last.error is not None:
-                error_type, message = last.error.error_type, last.error.message[:_MESSAGE_CHARS]
+                error_type, message = last.error.error_type, last.error.message[:MESSAGE_CHARS]
         if job.options is not NO_OPTIONS or job.idempotency_key:
             task = job.options.task
             labels += _labels_of(job)

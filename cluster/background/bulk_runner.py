@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.client.errors import Unavailable
+from timeball.client.messages import clip
 from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.background.debounced_letters import DebouncedLetters, is_debounced
 from timeball.cluster.background.selection import Selection
@@ -103,14 +104,15 @@ class BulkRunner:
             async with exclusive_letters(self._services):
                 return await self._retry(action, selection, again=again)
         except Unavailable as error:
-            detail = f"{_WAITING}{error.detail}"[: bulk.MAX_DETAIL_CHARS]
+            detail = clip(f"{_WAITING}{error.detail}", bulk.MAX_DETAIL_CHARS)
             if detail == action.detail:
                 return None
             waiting = StepBulk(action.id, action.steps, action.position, detail=detail)
             return await self._propose(waiting)
         except Exception as error:  # noqa: BLE001 — one action must not block the others
             _log.exception("bulk action %d failed", action.id)
-            return await self._propose(StopBulk(action.id, repr(error), failed=True))
+            detail = clip(repr(error), bulk.MAX_DETAIL_CHARS)
+            return await self._propose(StopBulk(action.id, detail, failed=True))
 
     async def _change(self, action: BulkAction, selection: Selection) -> object:
         matches = await _read(selection, action, STEP_EXECUTIONS)
@@ -213,7 +215,7 @@ async def _read(selection: Selection, action: BulkAction, limit: int) -> LetterP
 def _warning(action: BulkAction, selection: Selection) -> str:
     """Return a retry's latest warning, which it keeps as its detail. The log has the others."""
     if selection.call.warnings:
-        return selection.call.warnings[-1][: bulk.MAX_DETAIL_CHARS]
+        return clip(selection.call.warnings[-1], bulk.MAX_DETAIL_CHARS)
     return "" if action.detail.startswith(_WAITING) else action.detail
 
 

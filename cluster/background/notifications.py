@@ -14,12 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.messages import Notification, NotificationExample
+from timeball.client.messages import Notification, NotificationExample, clip
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.search.arguments import arguments_of, masked_payload
 from timeball.cluster.search.summaries import summarize
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications
@@ -83,7 +84,7 @@ def _arguments(execution: Execution) -> str:
 
 
 def _shortened(text: str) -> str:
-    return text if len(text) <= _MAX_MESSAGE else text[: _MAX_MESSAGE - 1] + "…"
+    return clip(text, _MAX_MESSAGE)
 
 
 class Composer:
@@ -172,7 +173,7 @@ class Composer:
         for subgraph in workflow.subgraphs.values() if workflow else ():
             if (place := subgraph.states.find(DEAD)) >= 0 and (end := subgraph.ends[place]):
                 job = subgraph.graph.steps[place].job
-                error_type, _, message = (end.error or end.reason).partition(": ")
+                error_type, _, message = (shown_error(end) or end.reason).partition(": ")
                 # A step may also receive what an earlier one was given.
                 if any(has_sensitive(step.job.payload) for step in subgraph.graph.steps):
                     error_type, message = error_type if message else "", WITHHELD
@@ -180,7 +181,7 @@ class Composer:
                     view,
                     queue=job.queue,
                     task=(job.options or NO_OPTIONS).task,
-                    error_type=error_type[:_MAX_MESSAGE],
+                    error_type=_shortened(error_type),
                     message=_shortened(f"step {subgraph.name_of(place)}: {message}"),
                 )
         return view

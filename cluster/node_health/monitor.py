@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from timeball.client.messages import NodeProblem, Severity
+from timeball.client.messages import NodeProblem, Severity, clip
 from timeball.cluster import derived
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.derived import DerivedViews
@@ -144,7 +144,7 @@ class HealthMonitor:
     def _own_problems(self) -> Iterator[NodeProblem]:
         for source in self.sources:
             for kind, severity, text in source():
-                printable = text[:MAX_TEXT].encode(errors="replace").decode()
+                printable = clip(text, MAX_TEXT).encode(errors="replace").decode()
                 yield NodeProblem(self._name, kind, severity, printable)
 
     # The loop.
@@ -154,7 +154,7 @@ class HealthMonitor:
         self._running = True
         try:
             while True:
-                with views.guard(derived.ROSTER):
+                with views.guard(derived.ROSTER, self._drop_failed_probes):
                     self._follow_peers(ask)
                     self._announce()
                     await self._hand_over()
@@ -164,8 +164,14 @@ class HealthMonitor:
                 probe.stop()
             raise
 
+    def _drop_failed_probes(self) -> None:
+        self._probes = {name: probe for name, probe in self._probes.items() if not probe.error}
+
     def _follow_peers(self, ask: Ask) -> None:
         """Read the peers' reports, and keep one probe for each peer that is connected."""
+        for probe in self._probes.values():
+            if probe.error is not None:
+                raise probe.error
         peers, old = self._replica.peers(), self._probes
         self._reports = {
             peer.name: _decode(peer.report) if peer.report else self._reports[peer.name]

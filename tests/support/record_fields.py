@@ -166,6 +166,10 @@ def sample_states():
     busy.claim("a")
     busy.upload(steps("x", "y"), size=1)
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
+    window = RateLimit(5, 1_000, 0)
+    for starts, queue in enumerate("st", 1):
+        busy.apply(ConfigureQueue(queue, -1, QueueChange(rate_limit=window)))
+        busy.machine.configured[queue].window.add_leases(window, 0, busy.now_ms, starts)
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))

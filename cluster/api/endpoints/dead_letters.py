@@ -17,6 +17,7 @@ from timeball.cluster.api.dead_moves import move_by_id, move_matching
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.errors import MAX_ID_SHOWN, require_durable_tasks
 from timeball.cluster.api.spec import LIMIT_REACHED, PREFER_DEFERRING, Endpoints, Reply
+from timeball.cluster.archive.capture import MESSAGE_CHARS
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import DeadGroup, DeadGroups
 from timeball.cluster.history.dead_pages import (
@@ -246,7 +247,9 @@ async def group_dead(call: ApiCall) -> messages.DeadGroups:
     if found.truncated:
         status = messages.HistoryStatus(state="incomplete", detail=_TRUNCATED)
     return messages.DeadGroups(
-        groups=[_group_view(group) for group in found.groups[:limit]],
+        groups=[
+            _group_view(group) for group in await _with_whole_messages(call, found.groups[:limit])
+        ],
         total=found.total,
         history=status,
         applied_index=call.services.applied_index,
@@ -280,6 +283,27 @@ async def _count(
             groups[key] = group
     merged = _sorted(groups, archived.total, truncated=archived.truncated)
     return merged, history_status(call, problem)
+
+
+async def _with_whole_messages(call: ApiCall, groups: list[DeadGroup]) -> list[DeadGroup]:
+    """The archive counts with the start of each message. Read the rest, or else mark the cut."""
+    cut = {_latest(one): one for one in groups if len(one.latest_message) == MESSAGE_CHARS}
+    letters = {name: call.services.state.execution(*name) for name in cut}
+    unread = [name for name, letter in letters.items() if letter is None]
+    with suppress(ArchiveUnavailable):
+        while unread and (page := await call.services.archive.executions(unread)):
+            letters |= {name: one.execution for name, one in zip(unread, page, strict=False) if one}
+            del unread[: len(page)]
+    for name, letter in letters.items():
+        start, whole = cut[name].latest_message, ""
+        if letter is not None and letter.state is ExecutionState.DEAD and call.may_see(letter.job):
+            whole = group_of(letter).latest_message
+        cut[name] = replace(cut[name], latest_message=whole or f"{start}…")
+    return [cut.get(_latest(one), one) for one in groups]
+
+
+def _latest(group: DeadGroup) -> tuple[int, int]:
+    return group.latest_job, group.latest_nominal_ms
 
 
 def _sorted(groups: dict[_Key, DeadGroup], at_least: int, *, truncated: bool) -> DeadGroups:

@@ -335,7 +335,7 @@ def _annotation(call: ApiCall, execution_id: str, report: Any) -> Annotation | N
     job, nominal_ms = call.identity(execution_id)
     if job == NO_JOB or not (progress or warnings):
         return None
-    texts = tuple(text[:MAX_WARNING_CHARS] for text in warnings[-WARNINGS_KEPT:])
+    texts = tuple(clip(text, MAX_WARNING_CHARS) for text in warnings[-WARNINGS_KEPT:])
     return Annotation(job, nominal_ms, report.token, progress, texts)
 
 

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.http.messages import Format
+from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.model.workflows import PARENT_FAILED, PARENT_SKIPPED, Subgraph
 from timeball.cluster.state.schema.workflows import StepEnd
 from timeball.cluster.wire.ids import encode_workflow_id
@@ -120,7 +121,7 @@ def render_parents(found: list[tuple[Subgraph, int]], form: Format) -> list[mess
         else:
             result, types = render_result(end.result, form)
             reason = reason_of(subgraph, end)
-            rendered.append(_ParentResult(name, state, result, reason, end.error, types))
+            rendered.append(_ParentResult(name, state, result, reason, shown_error(end), types))
     return rendered
 
 

@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from typing import Any, Final, TypeAlias, get_args
 
 from timeball.client import messages
+from timeball.client.messages import clip
 from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.api.views.parents import reason_of
 from timeball.cluster.http.messages import Format
+from timeball.cluster.state.indexes.workflows import shown_error
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import (
@@ -152,7 +154,7 @@ def step_view(
     end = subgraph.ends[place]
     if end is not None:
         job_id, nominal_ms = end.job, end.nominal_ms
-        fields["reason"], fields["error"] = reason_of(subgraph, end), end.error
+        fields["reason"], fields["error"] = reason_of(subgraph, end), shown_error(end)
         fields["started_at"] = render_optional(end.started_ms)
         fields["finished_at"] = render_timestamp(end.finished_ms)
         if end.result != b"\xc0":
@@ -172,7 +174,7 @@ def step_view(
             error = execution.latest.error
             if error is not None:
                 text = ": ".join([part for part in (error.error_type, error.message) if part])
-                fields["error"] = text[:_ERROR_CHARS]
+                fields["error"] = clip(text, _ERROR_CHARS)
     if job_id:
         fields["job_id"] = str(job_id)
         fields["execution_id"] = encode_execution_id(str(job_id), nominal_ms)

@@ -134,7 +134,7 @@ async def _fail(
         success.nominal_ms,
         success.token,
         ERROR_TYPE,
-        refusal.detail[: messages.MAX_ERROR_MESSAGE],
+        messages.clip(refusal.detail, messages.MAX_ERROR_MESSAGE),
         non_retryable=isinstance(refusal, _PERMANENT),
         started_ms=success.started_ms,
         output=success.output,

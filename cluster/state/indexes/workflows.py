@@ -280,6 +280,11 @@ def _size_of(end: StepEnd | None) -> int:
     return 0 if end is None else len(end.result) + len(end.error) + len(end.reason)
 
 
+def shown_error(end: StepEnd) -> str:
+    """Return the error of a step. One that fills its limit was cut, so it ends with a mark."""
+    return end.error if len(end.error) < _MAX_ERROR_CHARS else f"{end.error[:-1]}…"
+
+
 def step_event(
     events: EventBatch,
     kind: EventKind,

@@ -83,9 +83,9 @@ async def test_schedule_fails_until_its_next_success(cluster, digest):
     await cluster.api.put_job("sync", schedule=MINUTELY, payload=CALL, retry=retry)
     digest.error = OSError("disk full\nand more")
     async with Worker(cluster.client(), tasks=[digest]):
-        retried = "A run is being retried after attempt 1 failed: OSError: disk full"
+        retried = "A run is being retried after attempt 1 failed: OSError: disk full …"
         assert await health(cluster, seconds=15) == ("failing", retried)
-        failed = "Its last 2 runs failed: OSError: disk full"
+        failed = "Its last 2 runs failed: OSError: disk full …"
         assert await health(cluster, seconds=80) == ("failing", failed)
         await cluster.api.purge_matching(queue="default")
         assert await health(cluster) == ("failing", "Its last 2 runs failed")

@@ -9,9 +9,9 @@ import pytest
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import IncompleteHistoryWarning, NotFound, Overloaded, Unavailable
-from timeball.client.messages import Debounce, Retry, Success
+from timeball.client.messages import Debounce, Failure, NewStep, Retry, Success
 from timeball.cluster.api import dead_moves
-from timeball.cluster.archive.interface import Status
+from timeball.cluster.archive.interface import ArchiveUnavailable, Status
 
 
 @pytest.mark.parametrize(("batch", "evicted"), [(1, 1), (4, 1), (5, 10), (50, 1)])
@@ -209,3 +209,49 @@ async def test_repeated_replay_by_filter_lists_the_same_deferred_letters(history
         page = await nodes.admin("POST", "/v1/dead/replay-matching", {}, **headers)
         assert (page["matched"], page["moved"], page["cursor"]) == (2, 1, None)
         assert page["deferred"] == [created.execution_id]
+
+
+LONG_ERROR = "the index is damaged; " * 20 + "repair it with `shop reindex --only-damaged`"
+
+
+async def die(client, queue, message):
+    await client.create(queue=queue, retry=Retry(1))
+    (lease,) = (await client.claim(worker="w", queue=queue, wait_ms=1_000)).executions
+    await client.fail([Failure(lease.execution_id, lease.token, "Damaged", message)])
+
+
+@virtual
+async def test_dead_groups_have_whole_messages_from_memory_and_from_the_archive(history_nodes):
+    client = await history_nodes(keep=2).ready()
+    sent = {f"q{number}": f"{number}: {LONG_ERROR}" for number in range(5)} | {"exact": "x" * 300}
+    for queue, message in sent.items():
+        await die(client, queue, message)
+    await asyncio.sleep(1)
+    assert {one.queue: one.latest_message for one in (await client.dead_groups()).groups} == sent
+
+
+@virtual
+async def test_dead_groups_mark_a_message_whose_rest_cannot_be_read(history_nodes, monkeypatch):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    await die(client, "old", LONG_ERROR)
+    await nodes.run(2, error="E")
+    await asyncio.sleep(1)
+
+    async def fail(_):
+        raise ArchiveUnavailable("the archive is busy")
+
+    monkeypatch.setattr(nodes.nodes["a"].group.archive, "executions", fail)
+    (group,) = (await client.dead_groups(queue="old")).groups
+    assert group.latest_message == LONG_ERROR[:300] + "…"
+
+
+@virtual
+async def test_other_views_mark_the_errors_that_they_cut(history_nodes):
+    client = await history_nodes().ready()
+    step = NewStep(queue="steps", retry=Retry(1))
+    created = await client.create_workflow({"a": step})
+    (lease,) = (await client.claim(worker="w", queue="steps", wait_ms=1_000)).executions
+    await client.fail([Failure(lease.execution_id, lease.token, "Damaged", LONG_ERROR)])
+    error = (await client.workflow(created.workflow_id)).steps["a"].error
+    assert error == f"Damaged: {LONG_ERROR}"[:199] + "…"
