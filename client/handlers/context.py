@@ -188,6 +188,7 @@ class ExecutionContext(DurableMethods):
         "error",
         "follow_ups",
         "is_interrupted",
+        "may_finish",
         "notes",
         "output",
         "packed_progress",
@@ -203,6 +204,8 @@ class ExecutionContext(DurableMethods):
         self.error: LeaseLost | None = None
         self.is_interrupted = False
         """The state of `interrupted`, without creating the signal (for the worker)."""
+        self.may_finish = False
+        """Whether it is cancelled, but may still store its running checkpoints (for the worker)."""
         self.packed_progress: bytes | None = None
         """The latest progress, in MessagePack (for the worker)."""
         self.tell_progress: Callable[[], None] = _ignore
@@ -468,15 +471,17 @@ class ExecutionContext(DurableMethods):
         if self.error is None:
             if isinstance(why, str):
                 why = LeaseLost(f"{self.execution_id}, token {self.token}: {why}")
-            self.error = why
+            self.error, self.may_finish = why, False
             self._interrupt(self.lost)
 
-    def cancel(self) -> None:
+    def cancel(self, may_finish: bool = False) -> None:
         """Mark the job as cancelled (the worker does this)."""
+        self.may_finish = may_finish
         self._interrupt(self.cancelled)
 
     def stop(self) -> None:
         """Signal that the worker is stopping (the worker does this)."""
+        self.may_finish = False
         self._interrupt(self.stopping)
 
     def _interrupt(self, reason: Signal) -> None:

@@ -282,11 +282,8 @@ def _heartbeat(call: ApiCall, ids: Ids, items: Items, prefix: str) -> list[messa
         reports: bool = item.reports_timeout and _takes_timeouts(call)
         beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered, reports)
         instruction = cast("messages.Instruction | None", beat.instruction)
-        results.append(
-            messages.Heartbeat(
-                text, beat.verdict, beat.lease_remaining_ms, instruction, beat.wanted, reports
-            )
-        )
+        head = text, beat.verdict, beat.lease_remaining_ms, instruction
+        results.append(messages.Heartbeat(*head, beat.wanted, reports, beat.cleans_up))
     return results
 
 
