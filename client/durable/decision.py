@@ -109,6 +109,8 @@ class Decision:
 
     def raise_if_stopped(self, blocking: bool) -> None:
         """Raise if a durable call must not go on."""
+        if self._context.may_finish and not (self.has_ended or self.is_made):
+            self.suspend(self.report(delay_ms=0))  # the clean-up follows, whatever the handler does
         if not blocking and (self.has_ended or self.suspension is not None):
             raise asyncio.CancelledError("the execution suspends, or its handler has ended")
         self.raise_if_made()

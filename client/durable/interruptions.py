@@ -18,20 +18,23 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 from timeball.client.durable import branches
 from timeball.client.durable.branches import Task, Timer
-from timeball.client.durable.calls import DeadlineCall, DurableCall, digest_of
+from timeball.client.durable.calls import DeadlineCall, DurableCall, Fields, ValueCall, digest_of
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.introspection import is_in_finally
 from timeball.client.durable.raised import how_to_run_again
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
 CANCELLED, DEADLINE, EXPIRED = "$cancelled-", "$deadline-", "$expired-"
+_INTERRUPTED = "$interrupted"
 _NAMES_PER_VALUE = 50
 WHY = "the job was cancelled"
 CRASH_NOTE = "follows a crash"
@@ -338,6 +341,16 @@ class Cleanup:
     def _stops(self, name: str) -> bool:
         stored = self._table.stored.get(name)
         return name not in self._allowed if stored is None else is_interrupted(stored)
+
+    async def store_interrupted(
+        self, call: ValueCall, fields: Fields | None, blocking: bool
+    ) -> None:
+        """In the run before the clean-up, store what is left of a checkpoint that was running."""
+        with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
+            if not self._table.stored:  # the cluster resumes only an execution with a checkpoint
+                await self._table.write_value(_INTERRUPTED, call.name, blocking)
+            if (fields := fields or await call.outlast()) is not None:
+                await self._table.write(call, fields, blocking)
 
     def raise_now(self, blocking: bool) -> NoReturn:
         """Raise the cancellation in the caller alone."""

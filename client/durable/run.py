@@ -29,6 +29,7 @@ from timeball.client.durable.calls import (
     DurableCall,
     Fields,
     ReceiveCall,
+    ValueCall,
     digest_of,
 )
 from timeball.client.durable.checkpoint_values import is_raised, warn_if_sensitive
@@ -525,11 +526,16 @@ class DurableRun:
     async def _store(self, call: DurableCall, blocking: bool) -> None:
         """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
         fields = self._table.take_unstored(call) if call.kind == "value" else None
-        if fields is None:
-            while call.kind == "value" and self._should_hand_over(blocking):
-                await self._waits.hand_over(call.name, blocking)
-            fields = await self._create(call, blocking)
-        stored = await self._table.write(call, fields, blocking)
+        while fields is None and call.kind == "value" and self._should_hand_over(blocking):
+            await self._waits.hand_over(call.name, blocking)
+        try:
+            fields = fields or await self._create(call, blocking)
+            stored = await self._table.write(call, fields, blocking)
+        except (asyncio.CancelledError, ExecutionCancelled):
+            if self._context.may_finish and isinstance(call, ValueCall):
+                storing = self._cleanup.store_interrupted(call, fields, blocking)
+                await storing if blocking else self._waits.record(storing)
+            raise
         if stored is None and call.kind == "value":
             self._table.keep_unstored(call, fields)
         if stored is None and call.kind != "call":

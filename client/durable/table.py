@@ -115,6 +115,8 @@ class CheckpointTable:
             raise
         except (InvalidRequest, Conflict) as error:
             return await self._refused(call, fields, blocking, error)
+        if result.cancel_requested and not context.is_interrupted:  # a process is told later
+            context.cancel(result.cleans_up)
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)
