@@ -166,6 +166,8 @@ class Turns:
 
     def is_next(self, fact: str) -> bool:
         """Whether all that precedes a recorded expiry has had its turn, or is given up."""
+        if any(map(self._precedes_record, self._unsorted)):
+            return False
         if self._is_patient:
             return fact == self._head()
         return fact == next((x for x in self._ahead if x == fact or x in self.waiting), "")
