@@ -22,6 +22,7 @@ from timeball.cluster.background.selection import Selection
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.indexes.memory import BULK_PART
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, feature_levels
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, StartBulk, StopBulk
@@ -145,6 +146,11 @@ async def start_bulk(call: ApiCall) -> HandlerResult:
     if action_id == ChangeStatus.FULL:
         raise Overloaded(
             f"{bulk.MAX_RUNNING} bulk actions are running: wait for one to end, or stop one"
+        )
+    if action_id == ChangeStatus.NO_MEMORY:
+        raise Overloaded(
+            f"the running bulk actions take their 1/{BULK_PART} of the memory budget: wait for one "
+            "to end, or stop one"
         )
     return HandlerResult(_view(_find(call, action_id)), status=202)
 

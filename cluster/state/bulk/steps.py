@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.bulk import effects, obstacles
+from timeball.cluster.state.indexes.memory import BULK_PART
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, feature_levels
@@ -26,11 +27,15 @@ _ASKED_TO_STOP = "asked_to_stop"
 
 
 def start(store: Store, operation: StartBulk) -> int:
-    """Record a new action. The memory budget never refuses one: it may be what frees memory."""
+    """Record a new action. A full budget never refuses the only one: it may free memory."""
     if not operation.request.is_valid():
         return ChangeStatus.INVALID
     if len(store.bulk_actions.running) >= bulk.MAX_RUNNING:
         return ChangeStatus.FULL
+    if store.level >= feature_levels.BOUNDED_REGISTRIES and not store.bulk_actions.make_room(
+        operation.request, store.memory.limit // BULK_PART
+    ):
+        return ChangeStatus.NO_MEMORY
     action = BulkAction(store.number_job(), operation.request, store.log_time_ms)
     store.bulk_actions.put(action)
     return action.id

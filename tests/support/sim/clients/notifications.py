@@ -44,7 +44,8 @@ class Subscriber(Client):
 
     async def _subscribe(self) -> None:
         history = self.around.history
-        for name, condition in _RULES.items():
+        # A small budget has room for only the first.
+        for name, condition in self.rng.sample([*_RULES.items()], len(_RULES)):
             rule = messages.NotificationRulePut(condition=condition, job=_JOB, group_ms=1_000)
             before = history.index
             put = await self.insist(
