@@ -201,15 +201,15 @@ def _is_runner_outcome(error: BaseException) -> bool:
 
 def encode_result(result: object) -> msgspec.Raw:
     """Encode a handler's result. Raises `ResultNotStored`."""
-    if isinstance(result, msgspec.Raw):
-        return result
-    stored = result.stored if type(result) is Prepared else result
-    if isinstance(stored, ResultNotStored):
-        raise stored
     try:
-        encoded = _pack(stored) if type(stored) in _SCALARS else escaped(encode_request(stored))
+        if type(result) in _SCALARS:
+            encoded = _pack(result)
+        elif isinstance(result, msgspec.Raw):
+            return result
+        else:
+            encoded = escaped(encode_request(result.stored if type(result) is Prepared else result))
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
-        encoded = _with_hints(stored, error)
+        encoded = _with_hints(result.stored if type(result) is Prepared else result, error)
     if len(encoded) > MAX_STORED_BYTES:
         raise ResultNotStored(
             f"it has {len(encoded)} bytes; return at most 1 MiB, or 256 MiB with a store"
@@ -221,6 +221,8 @@ def _with_hints(result: object, error: Exception) -> bytes:
     """Encode a result that has a lone surrogate, or else raise the error that names its fault."""
     from timeball.client.values.value_types import encode_message
 
+    if isinstance(result, ResultNotStored):
+        raise result from None
     try:
         typed = encode_message(result)
     except InvalidRequest as refusal:

@@ -22,10 +22,10 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_STORED_BYTES
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.sensitive import MASK, Masker
+from timeball.client.values import surrogates
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import (
     CODEC_HINT,
-    SURROGATES_HINT,
     apply_hints,
     convert,
     find_hints,
@@ -130,8 +130,9 @@ class Parameters:
                 for name, value in sent.items()
                 for hint in find_hints(name, value, decoded[name], self.type_of(name).choices)
             ]
-            if hints:  # they must not carry a UUID, say, past the annotation `str`
-                self._convert(self._with_own_types(sent, plain, hints), kind)
+            # They must not carry a UUID, say, past the annotation `str`.
+            if typed := [hint for hint in hints if self.type_of(str(hint[1])).kind is not Any]:
+                self._convert(self._with_own_types(sent, plain, typed), kind)
         except Altered as altered:
             raise InvalidRequest.at(*self._masked(altered, plain)) from None
         return plain, hints
@@ -141,12 +142,13 @@ class Parameters:
     ) -> dict[str, Any]:
         """Return the arguments with the types that their hints restore. Raises `Altered`."""
         args = dict(plain)
-        halves = [hint for hint in hints if str(hint[0]).startswith(SURROGATES_HINT)]
-        has_codecs = any(str(hint[0]).startswith(CODEC_HINT) for hint in hints)
-        for name in {str(hint[1]) for hint in hints} - {str(hint[1]) for hint in halves}:
+        for name in {str(hint[1]) for hint in hints}:
+            types = " ".join([str(hint[0]) for hint in hints if hint[1] == name])
+            if surrogates.HINT in types:  # msgspec cannot convert such a string
+                continue
             kind, value = self.type_of(name), sent[name]
             try:
-                if has_codecs or kind.has_dumpers or kind.may_list_arrays:
+                if CODEC_HINT in types or kind.has_dumpers or kind.may_list_arrays:
                     value = kind.adapt(value, strict=True)
             except Altered as altered:
                 raise altered.within(name) from None

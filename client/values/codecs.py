@@ -7,6 +7,7 @@ selects among them, so no value can make a worker import or construct another cl
 from __future__ import annotations
 
 import enum
+import functools
 import weakref
 from collections.abc import Callable, Iterable
 from datetime import date, time, timedelta
@@ -61,6 +62,7 @@ def register(codec: Codec) -> None:
     if other is None and any(cls in each.__mro__ and not find(each) for each in list(_in_use)):
         raise ValueError(f"{what} comes after a task that uses it; call app.codec before that")
     _by_class[cls] = codec
+    is_taught.cache_clear()
     if issubclass(cls, (*_CONTAINERS, *_STANDARD, enum.Enum, bytes)) or attributes_of(cls):
         hidden.add(cls)
 
@@ -83,6 +85,12 @@ def find(kind: Any) -> Codec | None:
         if (codec := _by_class.get(base)) is not None:
             return codec
     return _of_arrays() if numpy_values.is_array_class(get_origin(kind) or kind) else None
+
+
+@functools.lru_cache(maxsize=1_024)
+def is_taught(cls: Any) -> bool:
+    """Return whether a class has a codec, or is one of numpy's scalars."""
+    return find(cls) is not None or numpy_values.is_scalar_class(cls)
 
 
 def named(name: str) -> Codec:

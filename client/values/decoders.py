@@ -38,6 +38,7 @@ from timeball.client.values.plain import (
     to_builtins,
     with_native_types,
 )
+from timeball.client.values.rewriting import Altered
 
 Decoder = Callable[[Any], Any]
 """Raises ValueError, which says where the value differs from the annotation."""
@@ -75,18 +76,22 @@ class Decoders:
                 return lambda plain: built[0](plain)
         built = []
         self._built.append((kind, built))  # first, because a type may contain itself
-        built.append(self._compose(expand(kind)))
+        built.append(self._compose(expand(kind), kind))
         return built[0]
 
-    def _compose(self, kind: Any) -> Decoder:
+    def _compose(self, kind: Any, written: Any) -> Decoder:
+        """`written` is the annotation before `expand`. Only an alias can resolve its own name."""
         if needs_only_msgspec(kind):
             return partial(_convert, kind)
         origin, args = get_origin(kind) or kind, get_args(kind)
         if (codec := codecs.find(kind)) is not None:
             return partial(decode_with, codec)
-        if self._with_pydantic and not _msgspec_decodes(kind) and _suits_pydantic(kind):
+        is_beyond_msgspec = not _msgspec_decodes(kind) or any(
+            map(pydantic_models.parses, parts(kind))
+        )
+        if self._with_pydantic and is_beyond_msgspec and _suits_pydantic(kind):
             with suppress(TypeError):
-                if (load := self._by_pydantic(kind)) is not None:
+                if (load := self._by_pydantic(kind, written)) is not None:
                     return load
         if origin is Annotated:
             return self._annotated(kind)
@@ -107,11 +112,11 @@ class Decoders:
             return partial(_mapping, keys, check, self.build(args[1]))
         raise TypeError(_name(kind))
 
-    def _by_pydantic(self, kind: Any) -> Decoder | None:
+    def _by_pydantic(self, kind: Any, written: Any) -> Decoder | None:
         try:
             Decoders(with_pydantic=False).build(kind)
         except TypeError:
-            dump, load = pydantic_models.converters(kind, add_tags, remove_tags)
+            dump, load = pydantic_models.converters(written, add_tags, remove_tags)
             self.dumpers.append((kind, dump))
             # Its validators may choose another class, such as a subclass.
             found = [get_origin(part) or part for part in parts(kind, of_models=True)]
@@ -126,6 +131,8 @@ class Decoders:
 
     def _annotated(self, kind: Any) -> Decoder:
         base, *metadata = get_args(kind)
+        if pydantic_models.parses(kind):
+            raise TypeError(_name(kind))
         limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
         decode = self.build(base)
         if limits:  # those of a container apply to it, not to its items
@@ -251,8 +258,9 @@ def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
         except ValueError as error:
             faults.append(f"as {name}, {error}")
             continue
-        if _unordered(to_builtins(value)) == _unordered(to_builtins(plain)):
-            return value
+        with suppress(Altered):  # only Pydantic can encode it
+            if _unordered(to_builtins(value)) == _unordered(to_builtins(plain)):
+                return value
         fitting.append(value)
     if not fitting:
         names = one_of(name for name, _ in decoders)

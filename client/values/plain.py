@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import base64
 import copy
+import functools
 import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, get_origin
@@ -19,11 +19,13 @@ import msgspec
 
 from timeball.client.messages import SMALL_VALUE_BYTES, TYPES_KEY, split_result
 from timeball.client.times import encode_time, standard_class
-from timeball.client.values import codecs, numpy_values, pydantic_models
+from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
 from timeball.client.values.annotations import attributes_of
 from timeball.client.values.codecs import Codec
+from timeball.client.values.equality import is_cache, is_equal, own_verdict
 from timeball.client.values.pydantic_models import TAG
 from timeball.client.values.rewriting import INSIDE, Altered, Place, rewrite, set_field
+from timeball.client.values.simple import is_unicode
 
 TypeHint = list[str | int]
 
@@ -48,15 +50,11 @@ _FIELDS = "fields:"
 """Like `CODEC_HINT`, where Pydantic has written the object's fields instead of using the codec."""
 _DTYPE = "dtype:"
 """Begins a hint with the dtype of an array that a Pydantic serialiser has written as lists."""
-SURROGATES_HINT = "surrogates:"
-"""Begins a hint that lists the lone surrogates of a string, which is stored with U+FFFD instead."""
 _BYTES_AS: dict[str, pydantic_models.Convert] = {
     "bytes:utf8": str.encode,
     "bytes:url": base64.urlsafe_b64decode,
 }
 """The hints for Pydantic's ways of writing bytes in a field of type `Any`."""
-_SURROGATE = re.compile("[\ud800-\udfff]")
-_EPOCH = datetime.fromtimestamp(0, UTC)
 _EXACT = frozenset({str, int, bool, type(None)})
 """Types whose values always travel unchanged."""
 _COMMON = frozenset({*_EXACT, float, dict, *_CONTAINERS.values(), *_NATIVE})
@@ -128,7 +126,7 @@ def add_tags(value: Any) -> Any:
             return pydantic_models.to_json(part)
         return _encode_other(part)
 
-    return rewrite(value, tagged)
+    return to_builtins(rewrite(value, tagged))  # which makes the keys strings
 
 
 def _encode_other(value: Any) -> Any:
@@ -172,20 +170,16 @@ def pack(builtins: Any) -> bytes:
     try:
         return _pack(builtins)
     except UnicodeError:
-        return _pack(rewrite(builtins, _without_surrogates))
-
-
-def _without_surrogates(value: Any, _: Any) -> Any:
-    return _SURROGATE.sub("\ufffd", value) if isinstance(value, str) else INSIDE
+        return _pack(surrogates.replaced(builtins))
 
 
 def to_plain(value: Any) -> tuple[Any, bytes]:
     """Return a value as a worker will find it in a payload, and its encoding. Raises `Altered`."""
     try:
         # Base64 would copy large bytes, and make them a third larger than their limit allows.
-        if type(value) in _EXACT or (type(value) is bytes and len(value) > SMALL_VALUE_BYTES):
-            with suppress(UnicodeError):
-                return value, _pack(value)
+        is_large = type(value) is bytes and len(value) > SMALL_VALUE_BYTES
+        if is_large or (type(value) in _EXACT and (type(value) is not str or is_unicode(value))):
+            return value, _pack(value)
         packed = pack(to_builtins(value))
         plain = msgspec.msgpack.decode(packed)
         _check_storable(plain, 1)
@@ -330,16 +324,15 @@ def _compare(
     sent: Any, decoded: Any, path: Place, hints: list[TypeHint], choices: Mapping[str, type]
 ) -> None:
     """Add the hints that make `decoded` equal to `sent`, innermost first. Raises `Altered`."""
-    kind = type(sent)
+    kind: Any = type(sent)
     if (kind in _EXACT or kind is float) and kind is type(decoded) and sent == decoded:
         return
-    if kind not in _COMMON:
+    if kind not in _COMMON and codecs.is_taught(kind):
         if (codec := codecs.find(kind)) is not None:
             _compare_coded(codec, sent, decoded, path, hints, choices)
-            return
-        if numpy_values.is_scalar_class(kind):
+        else:
             _compare_scalar(sent, decoded, path, hints, choices)
-            return
+        return
     if isinstance(sent, date):
         kind = standard_class(kind)
     if kind is not type(decoded) and choices.get(kind.__name__) is kind:
@@ -348,6 +341,11 @@ def _compare(
             hints.append([_CHOICE + kind.__name__, *path])
     if isinstance(sent, dict) and isinstance(decoded, dict):
         if list(sent) != list(decoded):
+            if (name := surrogates.hint_for(sent)) and len(sent) == len(decoded):
+                renamed = {surrogates.replaced(key): inner for key, inner in sent.items()}
+                _compare(renamed, decoded, path, hints, choices)
+                hints.append([name, *path])
+                return
             remedy = "use string keys, or annotate the key type, as in dict[int, str]"
             raise Altered(f"the keys would not arrive as they are; {remedy}", path)
         for position, (key, inner) in enumerate(decoded.items()):
@@ -359,9 +357,9 @@ def _compare(
             raise Altered(f"{len(sent)} items would arrive as {len(decoded)}", path)
         for index, (item, inner) in enumerate(zip(sent, decoded, strict=True)):
             _compare(item, inner, (*path, index), hints, choices)
-        name = next(name for name, base in _CONTAINERS.items() if isinstance(sent, base))
-        if not isinstance(decoded, _CONTAINERS[name]):
-            hints.append([name, *path])
+        for name, base in _CONTAINERS.items() if kind is not type(decoded) else ():
+            if isinstance(sent, base) and not isinstance(decoded, base):
+                hints.append([name, *path])
     elif kind is type(decoded) and pydantic_models.is_model_class(kind):
         for name in kind.model_fields:
             _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints, choices)
@@ -371,28 +369,28 @@ def _compare(
             raise Altered("the model's private attributes would be lost; make them fields", path)
         if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
             hints.append([_UNSET_FIELDS + ",".join(unset), *path])
-    elif kind is type(decoded) and (names := _field_names(sent)) is not None:
+    elif kind is type(decoded) and (names := _field_names(kind)) is not None:
         for name in names:
-            if not _is_cache(kind, name):
+            if name[0] != "_" or not is_cache(kind, name):
                 inner = getattr(decoded, name)
                 _compare(getattr(sent, name), inner, (*path, name), hints, choices)
-    elif not _equal(sent, decoded):
+    elif not is_equal(sent, decoded, have_equal_parts):
         for name in _hints_for(sent, kind) if isinstance(decoded, str) else ():
-            with suppress(ValueError):  # a validator has changed it
-                if _equal(sent, _retyped(decoded, name, choices)):
+            try:
+                if is_equal(sent, _retyped(decoded, name, choices), have_equal_parts):
                     hints.append([name, *path])
                     return
+            except ValueError:  # a validator has changed it
+                continue
         raise _different(sent, decoded, path)
 
 
-def _hints_for(sent: Any, kind: type) -> Iterator[str]:
-    """Yield the hints that may restore a value from a string."""
-    if _SCALARS.get(kind.__name__) is kind:
-        yield kind.__name__
+def _hints_for(sent: Any, kind: type) -> Sequence[str]:
+    """Return the hints that may restore a value from a string."""
     if kind is bytes:
-        yield from _BYTES_AS
-    if isinstance(sent, str) and (found := list(_SURROGATE.finditer(sent))):
-        yield SURROGATES_HINT + ",".join(f"{each.start()}={ord(each[0]):x}" for each in found)
+        return ("bytes", *_BYTES_AS)
+    name = surrogates.hint_for(sent) if isinstance(sent, str) else kind.__name__
+    return (name,) if _SCALARS.get(name) is kind or name.startswith(surrogates.HINT) else ()
 
 
 def _different(sent: Any, decoded: Any, path: Place) -> Altered:
@@ -445,7 +443,7 @@ def _is_restored(codec: Codec, sent: Any, decoded: Any) -> bool:
         return numpy_values.are_equal(sent, decoded)
     if type(sent) is not type(decoded):
         return False
-    if (verdict := _own_verdict(sent, decoded)) is not None:
+    if (verdict := own_verdict(sent, decoded)) is not None:
         return verdict
     return bool(_encode_with(codec, sent) == _encode_with(codec, decoded))
 
@@ -464,57 +462,16 @@ def _compare_scalar(
         raise _different(sent, decoded, path)
 
 
-def _is_cache(kind: type, name: str) -> bool:
-    """Whether a dataclass declares that a private field is no part of its value."""
-    field = getattr(kind, "__dataclass_fields__", {}).get(name) if name[0] == "_" else None
-    return field is not None and not field.compare
-
-
 def _is_same(sent: Any, decoded: Any) -> bool:
     """Like `==`, also for values that hold arrays, or objects that only a codec can compare."""
-    if (verdict := _own_verdict(sent, decoded)) is not None:
+    if (verdict := own_verdict(sent, decoded)) is not None:
         return verdict
     return have_equal_parts(sent, decoded)
 
 
-def _own_verdict(sent: Any, decoded: Any) -> bool | None:
-    """Return what `==` says; None if it compares identities or items, as with a data frame."""
-    if sent is not None and not any("__eq__" in vars(each) for each in type(sent).__mro__[:-1]):
-        return None
-    try:
-        verdict = sent == decoded
-    except Exception:  # noqa: BLE001 (it has asked for the truth of an array)
-        return None
-    return verdict if type(verdict) is bool else None
-
-
-def _field_names(record: Any) -> Sequence[str] | None:
-    kind = type(record)
+@functools.lru_cache(maxsize=1_024)
+def _field_names(kind: Any) -> Sequence[str] | None:
     return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
-
-
-def _equal(sent: Any, decoded: Any) -> bool:
-    if isinstance(sent, datetime) and isinstance(decoded, datetime):
-        # Not ==, which is false across zones during the hour that daylight saving time repeats.
-        if sent.utcoffset() is None or decoded.utcoffset() is None:
-            return sent.isoformat() == decoded.isoformat()
-        return sent - _EPOCH == decoded - _EPOCH
-    if isinstance(sent, Decimal):
-        return isinstance(decoded, Decimal) and sent.compare_total(decoded) == 0
-    if (verdict := _own_verdict(sent, decoded)) is not None:
-        return verdict
-    if numpy_values.is_scalar_class(type(decoded)):
-        return bool(sent == numpy_values.item_of(decoded))
-    if type(sent) is not type(decoded):
-        return False
-    if hasattr(sent, "equals"):  # data frames and tables
-        return bool(sent.equals(decoded))
-    if hasattr(sent, "tolist"):  # tensors
-        return bool(sent.tolist() == decoded.tolist())
-    state = object.__getstate__(sent)  # the attributes, with those in slots
-    if sent is decoded or state is None:
-        return sent is decoded
-    return have_equal_parts(state, object.__getstate__(decoded))
 
 
 def have_equal_parts(sent: Any, decoded: Any) -> bool:
@@ -552,7 +509,7 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
     if isinstance(value, dict | list):
         key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
         value[key] = _restore(value[key], rest, name, choices)
-    elif step not in (_field_names(value) or ()):
+    elif step not in (_field_names(type(value)) or ()):
         raise LookupError(step)
     else:
         set_field(value, step, _restore(getattr(value, step), rest, name, choices))
@@ -560,6 +517,10 @@ def _restore(value: Any, path: Sequence[Any], name: str, choices: Mapping[str, t
 
 
 def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
+    if name in _SCALARS:
+        return convert(value, _SCALARS[name])
+    if name in _CONTAINERS:
+        return _CONTAINERS[name](value)
     prefix, _, rest = name.partition(":")
     if f"{prefix}:" in (CODEC_HINT, _FIELDS):
         codec = codecs.named(rest)
@@ -570,11 +531,8 @@ def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
         return decode_with(codec, to_builtins(value))
     if name.startswith(_DTYPE):
         return value.astype(rest)
-    if name.startswith(SURROGATES_HINT):
-        characters = list(value)
-        for index, _, code in (each.partition("=") for each in rest.split(",")):
-            characters[int(index)] = chr(int(code, 16))
-        return "".join(characters)
+    if name.startswith(surrogates.HINT):
+        return surrogates.restored(value, name)
     if name in _BYTES_AS:
         return _BYTES_AS[name](value)
     if name == _CHOICE + _NUMPY_SCALAR:
@@ -583,9 +541,7 @@ def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
         return value
     if name.startswith(_CHOICE):
         return convert(to_builtins(value), choices[name.removeprefix(_CHOICE)])
-    if name in _CONTAINERS:
-        return _CONTAINERS[name](value)
     if name.startswith(_UNSET_FIELDS):
         value.model_fields_set.difference_update(name.removeprefix(_UNSET_FIELDS).split(","))
         return value
-    return convert(value, _SCALARS[name])
+    raise LookupError(name)

@@ -42,6 +42,13 @@ def has_constraints(annotation: Any) -> bool:
     )
 
 
+def parses(annotation: Any) -> bool:
+    """Return whether this is one such as `Json[int]`, which would refuse its own parsed value."""
+    return has_constraints(annotation) and any(
+        type(each).__name__ in ("Json", "EncodedBytes") for each in get_args(annotation)[1:]
+    )
+
+
 def _is_constraint(metadata: object) -> bool:
     packages = {base.__module__.partition(".")[0] for base in type(metadata).__mro__}
     return not packages.isdisjoint({"pydantic", "annotated_types"})

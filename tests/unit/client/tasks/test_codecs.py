@@ -2,12 +2,14 @@
 
 import enum
 import re
+import sqlite3
 import subprocess
 import sys
 import threading
 import types
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -25,9 +27,18 @@ from pydantic_ai import Agent
 from pydantic_ai import messages as ai
 from pydantic_ai.models.test import TestModel as ScriptedModel
 
+from support.tasks import coded
 from timeball import App, current_execution
-from timeball.client import InvalidArguments, InvalidRequest, Retry, TaskFailed, Worker, Workflow
-from timeball.client.testing import VirtualCluster
+from timeball.client import (
+    InvalidArguments,
+    InvalidRequest,
+    Outbox,
+    Retry,
+    TaskFailed,
+    Worker,
+    Workflow,
+)
+from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 PNG = b"\x89PNG\r\n\x1a\n\xff\xfe"
 HALF = "half \ud83d of an emoji"
@@ -112,6 +123,7 @@ class Picture(BaseModel):
     taken: date = date(2030, 1, 2)
     colour: Colour = Colour.RED
     size: tuple[int, int] = (1, 2)
+    layers: dict[int, bytes] = {1: PNG}
 
 
 class Embedding(BaseModel):
@@ -232,6 +244,10 @@ def short(parameter):
         (Any, [np.complex64(1j), np.datetime64("2030-01-02T00:00:00.000000001")]),
         (tuple[np.float32, np.bool_], (np.float32(0.1), np.True_)),
         (str, HALF),
+        (dict[str, tuple[int, str]], {"a": (1, ""), HALF: (2, HALF)}),
+        (pydantic.JsonValue, {"a": [1]}),
+        (pydantic.Json[list[int]], [1]),
+        (list[Temperature | Money], [Money(1), Celsius(2)]),
         (Any, {"tokens": [HALF, "\ufffd\udc00"], "pair": (1, Wallet(HALF))}),
         (Loose, Loose(anything=HALF)),
     ],
@@ -328,7 +344,7 @@ def test_an_array_arrives_writable_and_may_be_sent_as_lists():
         (np.int8, 300, r": expected a value that fits int8"),
         (
             list[ai.ModelMessage],
-            conversation(Picture(data=b"a")),
+            conversation(Picture(data=b"a", layers={})),
             r"\[2\]\.parts\[0\]\.content: this Picture would arrive as dict.*app\.codec",
         ),
     ],
@@ -401,3 +417,55 @@ print([name for name in ("numpy", "pydantic") if name in sys.modules])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stdout.strip() == b"[]"
+
+
+@pytest.mark.slow
+async def test_a_task_in_a_process_uses_a_codec_and_pickles_no_value():
+    async with (
+        VirtualCluster(patience_s=60) as cluster,
+        Worker(client := cluster.client(), tasks=[coded.audit]),
+    ):
+        job = await coded.audit.submit(client, coded.Account("ann"), np.ones(2, "f4"))
+        account, total, amounts = await job.result()
+        assert not (await client.execution(job.id)).warnings
+    assert (account.owner, total, amounts) == ("ann", 2.0, [1.0, 1.0])
+
+
+def test_a_test_cluster_compares_arrays_and_objects_with_a_codec():
+    with ImmediateCluster() as cluster:
+        assert coded.rank.enqueue(coded.Account("ann"), np.array([1, 3])).result() == 1
+        cluster.assert_enqueued(coded.rank, coded.Account("ann"), np.array([1, 3]))
+        cluster.assert_not_enqueued(coded.rank, coded.Account("bob"))
+        cluster.assert_not_enqueued(coded.rank, scores=np.array([1, 4]))
+
+
+def test_an_outbox_holds_arrays_and_objects_with_a_codec(tmp_path):
+    Outbox(tmp_path / "app.db").create_tables()
+    with ImmediateCluster(), closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+        job = coded.rank.using(connection).enqueue(coded.Account("ann"), np.array([1, 3]))
+        connection.commit()
+        assert job.result() == 1
+
+
+async def test_a_handler_without_a_task_may_return_numpy_scalars_and_half_an_emoji():
+    async def handler(context):
+        return {"best": np.int64(context.payload["n"]), "text": HALF}
+
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), "default", handler):
+        job = await client.create(payload={"n": np.int8(3)})
+        result = (await client.wait(job.execution_id)).result
+    assert result == {"best": 3, "text": HALF.replace("\ud83d", "\ufffd")}
+
+
+def test_the_error_of_a_codec_does_not_show_a_sensitive_argument():
+    @app.task(sensitive=["price"])
+    def pay(price: Wallet, note: Money) -> None: ...
+
+    class Card:
+        def __str__(self):
+            return "4111-1111-1111"
+
+    app.codec(Card, lambda card: int(str(card)), Card)
+    with pytest.raises(InvalidRequest, match=r"the codec of .*Card raised ValueError") as raised:
+        pay.envelope(Card(), Money(1))
+    assert "4111" not in str(raised.value)
