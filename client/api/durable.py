@@ -69,6 +69,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__
             raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
+        if isinstance(name, str):  # a lone surrogate is escaped as in the name of a receive
+            name = str.encode(name, errors="backslashreplace").decode()
         if message_id is None:
             message_id = RANDOM_ID_PREFIX + self.new_request_id()
         message = messages.NewMessage(

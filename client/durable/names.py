@@ -22,7 +22,6 @@ from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint
-from timeball.client.values.simple import is_unicode
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
@@ -36,11 +35,12 @@ def checked_name(name: object) -> str:
     """Return a name as a plain string. Raises TypeError or ValueError."""
     if not isinstance(name, str):
         raise TypeError(f"the first argument of a durable call is its name, got {name!r:.80}")
-    if not 0 < len(name) <= MAX_NAME or name[0] == "$" or not is_unicode(name):
+    name = str.encode(name, errors="backslashreplace").decode()  # a lone surrogate cannot be sent
+    if not 0 < len(name) <= MAX_NAME or name[0] == "$":
         raise ValueError(
             f"a name has 1 to {MAX_NAME} characters and does not start with '$', got {name!r:.80}"
         )
-    return str.__str__(name)
+    return name
 
 
 @dataclass(slots=True)

@@ -112,7 +112,7 @@ def other_values(value: object) -> list[object]:
     if isinstance(value, dict):
         return [{key: item} for key in (1, "x") for item in steps]
     if isinstance(value, list | tuple | deque):
-        return [type(value)([*value, item]) for item in (*steps, (1, 1), (1, 1, 1, 1))]
+        return [type(value)([*value, item]) for item in (*steps, (1, 1), (1, 1, 1, 1), ("x", "x"))]
     return [value + step for step in steps if type(step) is type(value)]
 
 

@@ -70,3 +70,17 @@ async def test_a_checkpoints_error_is_raised_again_in_a_replay():
 
     assert (await run_task(body)).state == "succeeded"
     assert seen == [HALF, HALF]
+
+
+async def test_durable_calls_may_have_it_in_their_names_and_arguments():
+    calls = []
+
+    async def body(run):
+        for half in (HALF, "\ude00"):
+            await run.checkpoint(f"tool {half}", calls.append, half)
+        await run.checkpoint("send", run.client.send_message, run.execution_id, f"go {HALF}")
+        await run.receive(f"go {HALF}")
+        await run.sleep(f"pause {HALF}", 10_000)
+
+    execution = await run_task(body)
+    assert (execution.state, execution.warnings, calls) == ("succeeded", (), [HALF, "\ude00"])
