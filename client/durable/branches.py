@@ -210,14 +210,19 @@ def encloses(timer: Timer, task: Task) -> bool:
 
 
 def is_working(
-    tasks: Collection[Task], parked: Collection[Future], passive: Collection[Task] = ()
+    tasks: Collection[Task],
+    parked: Collection[Future],
+    passive: Collection[Task] = (),
+    waiting_threads: int = 0,
 ) -> bool:
     """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
 
     def has_timer(task: Task) -> bool:
         return any(timer.is_live for timer in TIMERS.get(task, ()))
 
-    return introspection.is_working(tasks, parked, passive, family_of(tasks), has_timer)
+    return introspection.is_working(
+        tasks, parked, passive, family_of(tasks), has_timer, waiting_threads
+    )
 
 
 def activity(task: Task) -> object:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 
@@ -46,6 +46,11 @@ class Scopes:
         scope = SCOPE.get()
         return scope if scope is not None and scope.owner is self else None
 
+    @property
+    def branches(self) -> list[object]:
+        """The asyncio tasks and the threads that have entered the open scopes."""
+        return list(self._open.values())
+
     @contextmanager
     def enter(self, name: str, is_passive: bool) -> Iterator[None]:
         """Open a scope inside the current one."""
@@ -74,15 +79,18 @@ class Scopes:
         return f"{start}~{digest}~{end}"
 
     def divide(
-        self, tasks: Iterable[Task], waiting: Iterable[Scope | None]
+        self,
+        tasks: Iterable[Task],
+        waiting: Iterable[Scope | None],
+        in_threads: Collection[Scope | None] = (),
     ) -> tuple[set[Task], set[object]]:
         """Return the tasks that are declared to only wait, and the branches that they wait for.
 
         `waiting` has the scopes of the calls that wait. A passive scope without such a call has
-        nothing to wait for, so its declaration does not count.
+        nothing to wait for, so its declaration does not count. A task whose scope is one of
+        `in_threads` has left that scope's work to a thread, which waits.
         """
-        around = {x for scope in set(waiting) for x in _outwards(scope) if x.is_passive}
-        if not around:
+        if not (around := passive_around(waiting)):
             return set(), set()
         entered = {branch: scope for scope, branch in list(self._open.items())}
         tasks = list(tasks)
@@ -93,6 +101,7 @@ class Scopes:
             for branch, scope in entered.items()
             if scope not in around and not around.isdisjoint(_outwards(scope))
         }
+        passive |= {x for x in nested if isinstance(x, asyncio.Task) and entered[x] in in_threads}
         return passive, nested
 
     def _adopted(
@@ -111,6 +120,11 @@ class Scopes:
                 if scope not in _outwards(own):
                     adopted[parent] = scope
         return adopted
+
+
+def passive_around(scopes: Iterable[Scope | None]) -> set[Scope]:
+    """Return the passive scopes among these and their outer ones."""
+    return {each for scope in set(scopes) for each in _outwards(scope) if each.is_passive}
 
 
 def _outwards(scope: Scope | None) -> Iterator[Scope]:

@@ -1,7 +1,8 @@
 """Waits for pending checkpoints, and decides when a run suspends.
 
-A blocking call that must wait suspends at once. An async one parks, and the run suspends when no
-branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
+An async call that must wait parks, and a blocking one blocks its thread. The run suspends when no
+branch can make progress: the handler's task is then cancelled, and its threads get `Suspended`.
+Until then the calls poll, and the run may become idle; see `idleness`.
 A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
 interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
 An outcome also parks until it has its turn; see `turns`.
@@ -16,6 +17,7 @@ import asyncio
 import logging
 import math
 import threading
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,15 +29,19 @@ from timeball.client.durable import branches, introspection
 from timeball.client.durable.branches import Timer
 from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.decision import Decision
+from timeball.client.durable.idleness import Idleness
 from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions, expiry_of
-from timeball.client.durable.scopes import Scopes
+from timeball.client.durable.scopes import Scopes, passive_around
 from timeball.client.durable.table import CheckpointTable
+from timeball.client.durable.threads import Threads
 from timeball.client.durable.turns import Turns
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Scope, Suspended
 from timeball.client.handlers.exits import is_observed
+from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.messages import Checkpoint, Suspension
+from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
@@ -49,6 +55,8 @@ _PROMPT_CHECKS = 8
 _QUIET_CHECKS = 3
 """Loop iterations for which several branches must rest: done callbacks may still be queued."""
 _MAX_CHECK_S = 0.25
+_THREAD_CHECK_S = 0.02
+"""How soon a blocked thread first checks again whether the others rest."""
 _WARN_S = 60.0
 
 
@@ -56,6 +64,7 @@ class _Parked(NamedTuple):
     names: Sequence[str]
     task: asyncio.Task[Any]
     scope: Scope | None
+    thread: threading.Thread
     is_held: bool = False
 
 
@@ -84,6 +93,10 @@ class Waits:
         self._lock = threading.Condition()
         self._in_flight = 0
         """Calls that are running their function or writing."""
+        self._polls = 0
+        """Those of the calls in flight that only ask for the state of a wait."""
+        self._threads = Threads(context)
+        self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
         self._parked: dict[asyncio.Future[None], _Parked] = {}
         self._held = self._quiet = 0
         self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
@@ -103,12 +116,13 @@ class Waits:
     @property
     def has_unfinished_calls(self) -> bool:
         """Whether any call is in flight or parked."""
-        return self._in_flight > len(self._recording) or bool(self._parked)
+        return self._in_flight > len(self._recording) or bool(self._parked or self._threads.blocked)
 
-    def add_in_flight(self, change: int) -> None:
+    def add_in_flight(self, change: int, is_poll: bool = False) -> None:
         """Count a call that begins (1) or ends (-1) work that a suspension must wait for."""
         with self._lock:
             self._in_flight += change
+            self._polls += change * is_poll
             if self._in_flight:
                 return
             self._lock.notify_all()
@@ -129,6 +143,14 @@ class Waits:
             if not future.done():
                 post(future.get_loop(), _resolve, future)
 
+    def _wake_ended(self) -> None:
+        for future, parked in list(self._parked.items()):
+            if not self._idleness.ended.isdisjoint(parked.names):
+                post(future.get_loop(), _resolve, future)
+
+    def _is_busy(self) -> bool:
+        return self._in_flight > self._polls or self._staying > 0
+
     def add_branch(self, task: asyncio.Task[Any]) -> None:
         """Note a task whose call is not simply replayed."""
         self._branches.add(task)
@@ -136,6 +158,7 @@ class Waits:
 
     async def store_facts(self, name: str, blocking: bool) -> None:
         """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
+        await self._go_on(name, blocking)
         self.turns.order.queue_facts()
         if self._table.collect_facts():
             if not await self._table.store_facts(blocking):
@@ -147,14 +170,26 @@ class Waits:
     async def until_settled(self, calls: Sequence[DurableCall], blocking: bool) -> None:
         """Wait until the checkpoint of one of these calls exists and is no longer pending."""
         poll_ms, names = _FIRST_POLL_MS, [call.name for call in calls]
-        while not any(map(self._table.is_settled, names)):
-            if blocking:
-                self._suspend_blocking(names)
-            if wait_ms := min(poll_ms, self._time_left_ms(names)):
-                await self._park(names, wait_ms)
-            poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
-            for call in calls:
-                await self.poll(call, blocking)
+        with self._idleness.watching(names, blocking):
+            while not any(map(self._table.is_settled, names)):
+                wait_ms = min(poll_ms, self._time_left_ms(names))
+                if blocking:
+                    await self._block(names, wait_ms)
+                elif wait_ms:
+                    await self._park(names, wait_ms)
+                poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
+                for call in calls:
+                    await self.poll(call, blocking)
+            await self._go_on(names[0], blocking)
+
+    async def _go_on(self, name: str, blocking: bool) -> None:
+        """End the run's idleness. No time limit may expire only because a slot was not free."""
+        if self._idleness.is_idle:
+            task = None if blocking else asyncio.current_task()
+            timers = [] if task is None else self._interruptions.timers_around(name, task)
+            within_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
+            await self._idleness.end(blocking, within_s)
+        self._idleness.has_worked = True
 
     def _time_left_ms(self, names: Sequence[str]) -> float:
         pending = filter(None, map(self._table.stored.get, names))
@@ -194,6 +229,8 @@ class Waits:
     async def take_turn(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
         """Wait until the task may see the outcome of a call."""
         turns = self.turns
+        if task is None:
+            self._threads.note_caller()
         if turns.passes(name, task, is_new):
             return
         assert task is not None
@@ -207,11 +244,11 @@ class Waits:
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `CheckpointTable.write` does."""
-        self.add_in_flight(1)
+        self.add_in_flight(1, is_poll=True)
         try:
             return await self._table.write(call, call.poll(), blocking)
         finally:
-            self.add_in_flight(-1)
+            self.add_in_flight(-1, is_poll=True)
 
     async def _park(
         self,
@@ -226,7 +263,9 @@ class Waits:
         loop = asyncio.get_running_loop()
         woken = woken or loop.create_future()
         timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = _Parked(names, task, self.scopes.current, is_held)
+        self._parked[woken] = _Parked(
+            names, task, self.scopes.current, threading.current_thread(), is_held
+        )
         self._watch_soon(loop)
         try:
             await woken
@@ -237,6 +276,56 @@ class Waits:
             if self._parked:  # if this call was cancelled, its branch may end without another
                 self._watch_soon(loop)
         self._decision.raise_if_stopped(False)
+
+    # --- threads -----------------------------------------------------------------------------
+
+    async def _block(self, names: list[str], wait_ms: float) -> None:
+        """Suspend as soon as the other branches rest. Return if it is time to poll before that."""
+        until_s, pause_s = time.monotonic() + wait_ms / 1_000, _THREAD_CHECK_S
+        # The handler may be about to hand further work to its threads, so they look twice.
+        has_rested = threading.current_thread() is HANDLER_THREADS.get(self._context)
+        with self._threads.blocking(names, self.scopes.current):
+            while not self._decision.is_made:
+                self._decision.raise_if_stopped(True)
+                if current_loop() is not None:  # an inline test, whose loop this call blocks
+                    break
+                if tasks := self._tasks_of_blocked():
+                    has_rested = False
+                    post(loop := tasks[0].get_loop(), self._watch_soon, loop)
+                elif self._in_flight or self._are_threads_working():
+                    has_rested = False
+                elif has_rested:
+                    break
+                else:
+                    has_rested = True
+                time.sleep(pause_s)  # noqa: ASYNC251
+                pause_s = min(1.5 * pause_s, _MAX_CHECK_S / 2)
+                await self._idleness.check(True)
+                is_due = time.monotonic() >= until_s or not self._idleness.ended.isdisjoint(names)
+                if is_due and not (has_rested or self._decision.is_made):
+                    return
+            self._suspend_blocking(names)
+
+    def _tasks_of_blocked(self) -> list[asyncio.Task[Any]]:
+        """Return tasks of the handler whose event loop decides for its blocked threads, if any."""
+        if not self._threads.blocked:
+            return []
+        known = self._writer.task_of(self._context), *self.scopes.branches, *self._branches.copy()
+        tasks = [x for x in known if isinstance(x, asyncio.Task) and not x.done()]
+        return tasks[:1]
+
+    def _are_threads_working(self) -> bool:
+        """Whether a thread that is not in a durable wait can make progress."""
+        parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
+        waiting = {threading.current_thread(), *blocked, *(each.thread for each in parked)}
+        if passive_around(scopes := self._waiting_scopes()):
+            _, nested = self.scopes.divide((), scopes)
+            return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
+        return self._threads.are_working(waiting, self.scopes.branches)
+
+    def _waiting_scopes(self) -> list[Scope | None]:
+        waiting = *self._parked.copy().values(), *self._threads.blocked.copy().values()
+        return [each.scope for each in waiting]
 
     # --- short sleeps ------------------------------------------------------------------------
 
@@ -309,14 +398,14 @@ class Waits:
         if decision.has_ended or decision.is_made or self._context.is_interrupted:
             return
         is_busy = self._in_flight or (self._staying and not self._leaving)
-        if self.turns.is_moving or not self._parked:
+        if self.turns.is_moving or not (self._parked or self._threads.blocked):
             return
         if self.turns.waiting:
             self._limit_patience(loop)
         if is_busy and not self._held:
             return
         self._branches = {task for task in self._branches if not task.done()}
-        roots = branches.roots_of(self._branches)
+        roots = branches.roots_of([*self._branches, *self._tasks_of_blocked()])
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
         is_overdue = self._leaving > 0 and checks >= _PROMPT_CHECKS and not is_enqueuing
         is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
@@ -333,6 +422,7 @@ class Waits:
             self._watcher = loop.call_soon(self._watch, loop, checks + 1)
         else:
             delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
+            delay_s *= 4 if self._idleness.is_idle else 1
             self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
 
     def _next_action(
@@ -396,12 +486,14 @@ class Waits:
             return True
         if not is_observed(loop) and introspection.has_other_timers(loop):
             return True  # in a plain handler's own loop, any timer but ours may be a deadline
-        waiting = (each.scope for each in self._parked.values())
-        passive, nested = self.scopes.divide(branches.family_of(roots), waiting)
-        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
-        if len(tasks) < len(nested):  # a thread
+        if self._are_threads_working():
             return True
-        return branches.is_working(roots | self._branches | tasks | passive, self._parked, passive)
+        in_threads = [each.scope for each in self._threads.blocked.copy().values()]
+        family = branches.family_of(roots)
+        passive, nested = self.scopes.divide(family, self._waiting_scopes(), in_threads)
+        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
+        tasks |= roots | self._branches | passive
+        return branches.is_working(tasks, self._parked, passive, len(in_threads))
 
     def _is_working_within(self, timer: Timer) -> bool:
         enclosed = {task for task in self._branches if branches.encloses(timer, task)}
@@ -445,8 +537,9 @@ class Waits:
         elif now_s >= self._warn_at_s:
             self._warn_at_s = math.inf
             log.warning(
-                "execution %s waits for %r but cannot suspend, because another of its branches is "
-                "still running; it keeps its slot, and the wait counts towards timeout_ms",
+                "execution %s waits for %r but cannot suspend, because another of its branches may "
+                "be working, so it stays in this worker's memory. If a library only waits there, "
+                "put it into `with run.scope(name, passive=True):`",
                 self._context.execution_id,
                 self._parked_names()[0],
             )
@@ -456,14 +549,17 @@ class Waits:
         with self._lock:
             if (earlier := decision.suspension) is not None and earlier.waiting_for:
                 decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
-            decision.suspend(self._waiting_for([*names, *self._parked_names()]))
+            decision.suspend(
+                self._waiting_for(list(dict.fromkeys([*names, *self._parked_names()])))
+            )
             while self._in_flight and not self._context.is_interrupted:  # those of other threads
                 self._lock.wait(_MAX_CHECK_S)
         decision.raise_if_made()
         raise AssertionError("a suspension or an error is recorded")
 
     def _parked_names(self) -> list[str]:
-        return [name for each in list(self._parked.values()) for name in each.names]
+        waiting = *self._parked.copy().values(), *self._threads.blocked.copy().values()
+        return list({name: None for each in waiting for name in each.names})
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:

@@ -39,6 +39,10 @@ class Writer(NamedTuple):
     """Writes without blocking its caller, in any thread. A test's inline worker has none."""
     is_in_order: Callable[[], bool] = lambda: False
     """Whether writes return to the caller's event loop in the order in which they are stored."""
+    can_watch: bool = False
+    """Whether it takes writes with `watch`. A test's inline worker has no slots to free."""
+    task_of: Callable[[ExecutionContext], asyncio.Task[Any] | None] = lambda _: None
+    """Returns the task in which the worker runs an async handler."""
 
     def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
         """Begin a write. The future gets any error."""
@@ -73,6 +77,7 @@ def writer_of(target: ProxyTarget) -> Writer:
         is_handing_over=target.is_handing_over,
         unstored=OrderedDict(),
         background=start,
+        can_watch=True,
     )
 
 
@@ -83,7 +88,12 @@ def writer_over(perform: Callable[[Request], Any]) -> Writer:
     awaited = partial(asyncio.to_thread, write)
     background = partial(_sender.get().submit, write)
     return Writer(
-        awaited, write, is_handing_over=ask, unstored=_UNSTORED_IN_PROCESS, background=background
+        awaited,
+        write,
+        is_handing_over=ask,
+        unstored=_UNSTORED_IN_PROCESS,
+        background=background,
+        can_watch=True,
     )
 
 

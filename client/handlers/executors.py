@@ -24,6 +24,7 @@ from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple, get_args
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext, post
+from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.transport.scopes import current_loop
 
 RunIn = Literal["loop", "thread", "process"]
@@ -86,7 +87,11 @@ def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerS
 def call_plain(function: Handler, context: ExecutionContext) -> object:
     """Call a plain handler in this thread, as the current execution."""
     CURRENT.set(context)
-    result = function(context)
+    HANDLER_THREADS[context] = threading.current_thread()
+    try:
+        result = function(context)
+    finally:
+        del HANDLER_THREADS[context]
     if result is not None and inspect.iscoroutine(result):
         result.close()
         raise TypeError("the handler is a plain function that returned a coroutine: make it async")

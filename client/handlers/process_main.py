@@ -54,6 +54,7 @@ from timeball.client.handlers.log_capture import (
 )
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
+from timeball.client.handlers.threads import observe_threads
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.logs import extra_of
 from timeball.client.messages import Delivery, Suspension
@@ -198,6 +199,7 @@ class _Child:
         self._progress_changed = threading.Event()
         self._calls = ChildCalls(self._send)
         self.client = client_proxy(self._calls.perform)
+        observe_threads()
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress, daemon=True).start()
 

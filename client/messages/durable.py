@@ -48,6 +48,23 @@ RANDOM_ID_PREFIX = "random:"
 """Starts a message id that a client has made up, and repeats only in its own retries."""
 
 
+WATCH_CHECKPOINT = "$watch"
+"""The name of a write that has a `watch`."""
+MAX_WATCHED = 1_000
+ActivityName = Literal["active", "idle", "returning"]
+
+
+class WaitWatch(Request, frozen=True, omit_defaults=True):
+    """Asks which of the waits in `names` have ended, for a worker that cannot suspend their task.
+
+    `activity` tells the cluster what that task does. An `idle` lease counts against no concurrency
+    limit. `returning` asks to end that once the limits allow it, and `active` ends it at once.
+    """
+
+    names: Annotated[tuple[CheckpointName, ...], Meta(max_length=MAX_WATCHED)] = ()
+    activity: ActivityName | None = None
+
+
 class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     """Creates a checkpoint, or returns the one that has this name. A repeat serves as a poll.
 
@@ -61,7 +78,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
 
-    A write with `append` and the name "$streams" adds to streams, and creates no checkpoint.
+    A write with `append` and the name "$streams" adds to streams, and creates no checkpoint. Nor
+    does one with `watch` and the name "$watch".
     """
 
     execution_id: str
@@ -79,6 +97,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     inherit: bool = False
     append: StreamAppend | None = None
     streams: Annotated[dict[StreamName, StreamName], Meta(max_length=100)] | None = None
+    watch: WaitWatch | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -162,6 +181,10 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     """The job is cancelled, so begin no further step."""
     cleans_up: bool = False
     """With `cancel_requested`: a clean-up will follow, as in `Heartbeat`."""
+    ended: tuple[str, ...] = ()
+    """For a `watch`: those of its names that are no longer pending."""
+    idle: bool = False
+    """For a `watch`: the lease has no place in the concurrency limits, so its task must wait."""
 
 
 class CheckpointResults(Answer, frozen=True):

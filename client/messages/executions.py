@@ -127,7 +127,8 @@ class ExecutionView(Answer, frozen=True):
     summary: str = ""
     """In lists and searches: its arguments in at most 120 characters; sensitive ones masked."""
     waiting_for: list[Wait] | None = None
-    """Set while it is suspended, in the state `scheduled`: up to 20 waits, the earliest first."""
+    """Up to 20 waits, the earliest first. Set while it is suspended, in the state `scheduled`, and
+    while it is leased but only waits."""
     checkpoints: int = 0
     """How many checkpoints it has."""
     unread_messages: int = 0

@@ -18,6 +18,7 @@ from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.log_capture import capture_log_records
+from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.transport.scopes import clock_of
@@ -26,6 +27,7 @@ from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.idle_leases import IdleLeases
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import NEVER_MS, Lease
 from timeball.client.worker.registration import Registration
@@ -82,9 +84,11 @@ class Session:
         self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
         transfers = Transfers(client, keeper, self._store)
         write = partial(transfers.write_checkpoint, self._checkpoints.write)
-        target = ProxyTarget(client, write, self._is_handing_over)
+        idle = IdleLeases(keeper, transfers.slots, write)
+        target = ProxyTarget(client, idle.write, self._is_handing_over)
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
+            task_of=self._task_of,
             clock=clock_of(self.loop),
             is_in_order=self._checkpoints.is_in_order,
         )
@@ -167,6 +171,10 @@ class Session:
             return False
         return self.fetchers[delivery.queue].has_spare_slots
 
+    def _task_of(self, context: ExecutionContext) -> asyncio.Task[None] | None:
+        lease = self._keeper.leases.get(context.token)
+        return None if lease is None or context in HANDLER_THREADS else lease.task
+
     def _is_handing_over(self) -> bool:
         return self.stopping and self._keeper.now_ms() >= self._hand_over_ms
 
@@ -217,6 +225,7 @@ class Session:
 
     async def _work(self) -> None:
         observe_handlers(self.loop)
+        observe_threads()
         fetchers = list(self.fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]

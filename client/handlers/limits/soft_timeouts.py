@@ -44,6 +44,7 @@ _RETRY_S = 0.005
 _DEFER_S = 0.25
 """How soon a task whose soft timeout is deferred is checked again."""
 _DEFERRALS_NOTE = "soft_timeout_deferrals"
+_RESTART_NOTE = "soft_timeout_restart"
 _WARN_S = 1.0
 _PROTECTED = ("timeball.client.", "logging.", "importlib.")
 _CALLS_CHECKPOINT = "ValueCall.create"
@@ -96,6 +97,14 @@ def soft_timeout_deferred(context: ExecutionContext) -> Iterator[None]:
         context.notes[_DEFERRALS_NOTE] -= 1
 
 
+@contextlib.contextmanager
+def soft_timeout_stopped(context: ExecutionContext) -> Iterator[None]:
+    """Stop an async task's soft timeout in a block, and start it again at the end."""
+    with soft_timeout_deferred(context):
+        yield
+        context.notes[_RESTART_NOTE] = asyncio.get_running_loop().time()
+
+
 class LimitedCoroutine:
     """Awaits a coroutine, and raises `SoftTimeout` in it after `limit_ms`."""
 
@@ -135,6 +144,9 @@ class LimitedCoroutine:
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         if self._context.notes.get(_DEFERRALS_NOTE):
             self._timer = task.get_loop().call_later(_DEFER_S, self._cancel, task)
+        elif (restart_s := self._context.notes.pop(_RESTART_NOTE, None)) is not None:
+            due_s = restart_s + self._limit_ms / 1_000
+            self._timer = task.get_loop().call_at(due_s, self._cancel, task)
         else:
             self._cancelled = not self._context.is_interrupted and task.cancel()
 

@@ -23,6 +23,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.durable.watches import parse_watch, render_watch
 from timeball.cluster.api.encoding.payloads import pack_at_level, pack_value
 from timeball.cluster.api.endpoints.reports import (
     MAX_OPERATION_BYTES,
@@ -131,15 +132,18 @@ async def _propose(
     """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
     services, time_slice = call.services, call.services.time_slice
     require_durable_tasks(services)
-    errors: dict[int, TimeballError] = {}
+    known: dict[int, TimeballError | Written] = {}
     parts: list[list[Any]] = []
     free_bytes = 0
     for place, item in enumerate(items):
         try:
             parsed, size = parse(call, item)
         except TimeballError as error:
-            errors[place] = error.with_traceback(None)
+            known[place] = error.with_traceback(None)
         else:
+            if isinstance(parsed, Written):  # it changes nothing
+                known[place] = parsed
+                continue
             if size > free_bytes:
                 parts.append([])
                 free_bytes = MAX_OPERATION_BYTES
@@ -149,10 +153,14 @@ async def _propose(
             await time_slice.begin()
     applied = await all_results([services.propose(operation(part)) for part in parts])
     results = (result for part in applied for result in part)
-    return [errors[place] if place in errors else next(results) for place in range(len(items))]
+    return [known[place] if place in known else next(results) for place in range(len(items))]
 
 
-def _parse_write(call: ApiCall, item: messages.CheckpointWrite) -> tuple[CheckpointWrite, int]:
+def _parse_write(
+    call: ApiCall, item: messages.CheckpointWrite
+) -> tuple[CheckpointWrite | Written, int]:
+    if item.watch is not None:
+        return parse_watch(call, item, item.watch), _OVERHEAD_BYTES
     for field in _OTHER_FIELDS[item.kind]:
         if getattr(item, field) is not None:
             raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
@@ -304,6 +312,8 @@ def _is_new_value(written: Written) -> bool:
 def _render_write(
     call: ApiCall, item: messages.CheckpointWrite, outcome: Written | TimeballError
 ) -> messages.CheckpointResult:
+    if item.watch is not None and isinstance(outcome, Written):
+        return render_watch(call, item, item.watch, outcome)
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     execution = None
     if item.append is not None and isinstance(outcome, Written) and outcome.refusal is not None:

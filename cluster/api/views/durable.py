@@ -137,13 +137,16 @@ def message_view(message: durable.Message, form: Format) -> messages.MessageView
 
 
 def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None:
-    """Render what an execution waits for, the earliest deadline first; None unless suspended."""
+    """Render what an execution waits for, the earliest deadline first; None if it does not."""
     table = execution.table
-    if table is None or not table.suspended:
+    if table is None or not (table.suspended or execution.is_idle):
         return None
-    if not table.waiting_for:
+    if execution.is_idle:
+        pending = [x for x in table.checkpoints.values() if x.status is CheckpointStatus.PENDING]
+    elif table.waiting_for:
+        pending = [table.checkpoints[name] for name in table.waiting_for]
+    else:
         return [messages.Wait(kind="snooze", until_at=render_timestamp(execution.due_ms))]
-    pending = (table.checkpoints[name] for name in table.waiting_for)
     return [
         messages.Wait(
             kind=KIND_NAMES[one.kind],
@@ -153,7 +156,7 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             child_id=_child_id(_as_shown(caller, table, one)),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
-    ]
+    ] or None
 
 
 def cleanup_deadline(execution: Execution) -> str | None:

@@ -261,7 +261,7 @@ class QueueLimits:
             return
         ended: dict[QueueLimiter, list[Execution]] = {}
         for record in touched:
-            if type(record) is Execution and record.state not in HELD:
+            if type(record) is Execution and (record.state not in HELD or record.is_idle):
                 limiter = self._limiters.get(record.job.queue)
                 if limiter is not None:
                     ended.setdefault(limiter, []).append(record)

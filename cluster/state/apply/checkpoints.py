@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget, children, leases
-from timeball.cluster.state.apply.durable import overdraft, room, streams, tables
+from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt
@@ -53,6 +53,8 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
     execution = store.held(item.job, item.nominal_ms, item.token)
     if execution is None:
         return Written(_why_not_held(store, item))
+    if item.activity is not None and store.level >= feature_levels.IDLE_LEASES:
+        return Written(WriteStatus.STORED, activity=idle.change(store, execution, item.activity))
     if item.append is not None:
         return _append(store, execution, item.append)
     known = (execution.table or _NO_TABLE).checkpoints.get(item.name)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
-from timeball.cluster.state.apply.durable import endings, tables
+from timeball.cluster.state.apply.durable import endings, idle, tables
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
@@ -30,6 +30,7 @@ from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.schema.operations import SkipExpired
 from timeball.cluster.state.schema.results import ItemResult
@@ -330,6 +331,8 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
             tables.end_suspension(store, execution)
             store.durable.keys.discard(execution)
     elif state is _LEASED or state is _RUNNING:
+        if execution.table is not None:
+            idle.set_activity(store, execution, Activity.ACTIVE)
         del store.leased[execution.token]
         counts.leased -= 1
         if execution.job.options is not NO_OPTIONS:

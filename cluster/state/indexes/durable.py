@@ -8,6 +8,7 @@ from typing import NamedTuple
 from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.durable import Activity
 
 
 class Need(NamedTuple):
@@ -46,6 +47,8 @@ class DurableIndex:
         self.shortages: list[Shortage] = []
         """Only within one entry."""
         self.keys = KeyHolders()
+        self.returning: dict[Execution, None] = {}
+        """The leased executions whose activity is `RETURNING`."""
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -59,7 +62,9 @@ class DurableIndex:
             self.holders[execution] = None
         if table.holds_key:
             self.keys.add(execution)
-        if execution.state is not ExecutionState.SCHEDULED:
+        if table.activity is Activity.RETURNING:
+            self.returning[execution] = None
+        if execution.state is not ExecutionState.SCHEDULED and table.activity is not Activity.IDLE:
             self.keys.add_lease(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)

@@ -50,6 +50,8 @@ class QueueCounts:
     """The bytes of its unfinished executions and of its schedules."""
     leased_to_workflows: int = 0
     """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
+    idle: int = 0
+    """The part of `leased` whose tasks only wait."""
     leased_by_key: dict[str, int] = field(default_factory=dict)
     """Leased executions by concurrency key, for jobs that have one."""
     requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
@@ -67,7 +69,7 @@ class QueueCounts:
     @property
     def leased_to_workers(self) -> int:
         """The leases that count against `max_concurrency`."""
-        return self.leased - self.leased_to_workflows
+        return self.leased - self.leased_to_workflows - self.idle
 
     def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
         """Whether a job may require these tags, at this feature level."""

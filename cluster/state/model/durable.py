@@ -20,6 +20,7 @@ from timeball.cluster.state.schema.durable import (
     MAX_WARNING_CHARS,
     PAST_MESSAGE_IDS,
     WARNINGS_KEPT,
+    Activity,
     Checkpoint,
     CheckpointKind,
     CheckpointStatus,
@@ -102,6 +103,8 @@ class ExecutionTable:
         self.streams: Streams | None = None
         self.continues = False
         """Its next or current lease goes on after a wait or a cancellation, so it is no start."""
+        self.activity = Activity.ACTIVE
+        """That of its lease. Without one, it is `ACTIVE`."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -128,6 +131,7 @@ class ExecutionTable:
             self.failure_reported,
             None if self.streams is None else self.streams.stored(),
             self.continues,
+            self.activity,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -138,7 +142,7 @@ class ExecutionTable:
         generation, checkpoints, *rest = astuple(record)
         checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
         fields = (generation, checkpoints, *rest)
-        if self.continues:
+        if self.activity or self.continues:
             return fields
         if self.streams is not None:
             return fields[:_LEVEL_12_FIELDS]
@@ -169,6 +173,7 @@ class ExecutionTable:
         table.failure_reported = record.failure_reported
         table.streams = None if record.streams is None else Streams(record.streams)
         table.continues = record.continues
+        table.activity = record.activity
         return table
 
     def rewind(self, now_ms: int) -> None:

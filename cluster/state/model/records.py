@@ -28,7 +28,10 @@ from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.durable import TableRecord  # noqa: F401 — named by a layout
+from timeball.cluster.state.schema.durable import (
+    Activity,
+    TableRecord,  # noqa: F401 — named by a layout
+)
 from timeball.cluster.state.schema.layouts import layout, slots
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -167,6 +170,12 @@ class Execution:
         """Whether it is scheduled, and waits for a checkpoint or for the end of a snooze."""
         table = self.table
         return table is not None and table.suspended
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it is leased, but counts against no concurrency limit because it only waits."""
+        table = self.table
+        return table is not None and table.activity is Activity.IDLE
 
     @property
     def resumes(self) -> bool:

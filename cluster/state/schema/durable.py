@@ -140,6 +140,14 @@ class Cleanup(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return min(self.cancelled_ms + self.timeout_ms, MAX_TIME_MS)
 
 
+class Activity(enum.IntEnum):
+    """Whether the task of a lease does any work; see `apply.durable.idle`."""
+
+    ACTIVE = 0
+    IDLE = 1
+    RETURNING = 2
+
+
 class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The stored fields of a `model.durable.ExecutionTable`, which explains them."""
 
@@ -165,6 +173,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     failure_reported: bool = False
     streams: StreamsRecord | None = None  # feature level 12
     continues: bool = False  # feature level 13
+    activity: Activity = Activity.ACTIVE  # feature level 13
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -176,7 +185,8 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     shares the streams in `shared` with the caller.
 
     Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.checkpoints`.
-    With `append`, it adds to streams instead, and creates no checkpoint.
+    With `append`, it adds to streams instead, and creates no checkpoint. Nor does one with
+    `activity`, which asks to change that of the lease.
     """
 
     job: int
@@ -193,6 +203,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     drop: tuple[str, ...] = ()
     append: Append | None = None  # feature level 12
     shared: Shared = ()  # feature level 13
+    activity: Activity | None = None  # feature level 13
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -82,3 +82,4 @@ RATE_WINDOWS: Final = 13  # a rate limit without a burst holds in every period
 FREE_RESUMPTIONS: Final = 13  # a rate limit does not count them
 STORE_USES: Final = 13  # the object store of each app's workers
 BOUNDED_REGISTRIES: Final = 13  # notification rules and bulk actions have parts of the budget
+IDLE_LEASES: Final = 13  # a lease whose task only waits counts against no concurrency limit

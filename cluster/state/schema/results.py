@@ -13,7 +13,7 @@ import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
-from timeball.cluster.state.schema.durable import Checkpoint, WriteStatus
+from timeball.cluster.state.schema.durable import Activity, Checkpoint, WriteStatus
 from timeball.cluster.state.schema.settings import QueueSettings
 
 
@@ -215,6 +215,8 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     """The next value may be refused, so the worker should suspend before it computes one."""
     renewed: bool = False
     """The write has started the count of attempts again."""
+    activity: Activity = Activity.ACTIVE
+    """That of the lease, after a request to change it."""
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -196,7 +196,10 @@ class JobLoader:
                 refuse(f"token {execution.token} is held twice")
             store.leased[execution.token] = execution
             counts.leased += 1
-            count_key(counts, execution.job, 1)
+            if execution.is_idle:
+                counts.idle += 1
+            else:
+                count_key(counts, execution.job, 1)
         elif state is ExecutionState.DEAD:
             self._dead += 1
             counts.dead += 1
@@ -266,7 +269,10 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         and all(statuses.get(name) is CheckpointStatus.PENDING for name in record.waiting_for)
         and all(statuses.get(name) in _FAILURES for name in record.recent_failures)
         and not (execution.state in TERMINAL and (record.abandoned or record.overdraws))
-        and (execution.state is ExecutionState.SCHEDULED or not record.holds_key)
+        and (
+            execution.state is ExecutionState.SCHEDULED or execution.is_idle or not record.holds_key
+        )
+        and (execution.state in _HELD or not record.activity)
         and (execution.cancel_requested or record.cleanup is None)
         and (record.debt == 0 if execution.state in TERMINAL else record.debt >= 0)
     ):

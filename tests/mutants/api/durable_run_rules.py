@@ -86,7 +86,7 @@ RULES = (
         "replay-cancels-a-working-branch",
         "A run suspends only when none of its branches can make progress.",
         f"{WAITS}._is_working",
-        "branches.is_working(roots | self._branches | tasks | passive, self._parked, passive)",
+        "branches.is_working(tasks, self._parked, passive, len(in_threads))",
         "False",
         ["test_a_sleeping_branch_does_not_hold_up_or_cancel_a_working_one"],
     ),

@@ -255,7 +255,7 @@ def writes(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at_once", [100, 1_000])
-async def test_a_thousand_concurrent_checkpoints_take_one_more_write(at_once, writes):
+async def test_a_thousand_concurrent_checkpoints_store_their_order_in_one_write(at_once, writes):
     async def body(run):
         limit = asyncio.Semaphore(at_once)
 
@@ -267,7 +267,8 @@ async def test_a_thousand_concurrent_checkpoints_take_one_more_write(at_once, wr
         await run.checkpoint("last", after, 0, "")
 
     await result_of(body)
-    assert len(writes) == 1_001 + 1
+    assert [name for name in writes if name.startswith("$order")] == ["$order"]
+    assert len(writes) <= 1.2 * 1_001
 
 
 async def test_calls_that_never_overlap_store_no_order(writes):

@@ -1,0 +1,72 @@
+"""Leases whose task only waits, but which its worker cannot suspend.
+
+    ACTIVE ──▶ IDLE ──▶ RETURNING ──▶ ACTIVE
+
+An idle lease counts against no concurrency limit, like a suspended execution. Before its task goes
+on, the worker asks to return, and repeats that until the limits allow it. A returning lease counts
+against claims but not against others that return, so a backlog cannot keep it waiting.
+"""
+
+from __future__ import annotations
+
+from timeball.cluster.state.apply.durable.tables import table_of
+from timeball.cluster.state.apply.queues import has_limited_key
+from timeball.cluster.state.indexes.key_holders import key_right
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.store import Store, count_key
+
+
+def change(store: Store, execution: Execution, wanted: Activity) -> Activity:
+    """Apply a worker's request, and return the activity of its lease."""
+    if execution.table is None:
+        return Activity.ACTIVE
+    if wanted is Activity.RETURNING:
+        if execution.table.activity is Activity.ACTIVE:  # a repeat
+            return Activity.ACTIVE
+        set_activity(store, execution, Activity.IDLE)
+        wanted = _admitted_as(store, execution)
+    set_activity(store, execution, wanted)
+    store.touched.append(execution)
+    return wanted
+
+
+def set_activity(store: Store, execution: Execution, activity: Activity) -> None:
+    """Change the activity of a leased execution, and what it is counted in."""
+    table, job, index = table_of(store, execution), execution.job, store.durable
+    counts = store.queues[job.queue]
+    if table.activity is Activity.IDLE:
+        counts.idle -= 1
+        count_key(counts, job, 1)
+        index.keys.discard(execution)
+        index.keys.add_lease(execution)
+    index.returning.pop(execution, None)
+    table.activity = activity
+    if activity is Activity.IDLE:
+        counts.idle += 1
+        count_key(counts, job, -1)
+        index.keys.discard_lease(execution)
+        if job.options.hold_key and has_limited_key(store, job):
+            index.keys.add(execution)
+    elif activity is Activity.RETURNING:
+        index.returning[execution] = None
+
+
+def _admitted_as(store: Store, execution: Execution) -> Activity:
+    """Return what the limits of its queue let an idle lease become."""
+    queue, key = execution.job.queue, execution.job.options.concurrency_key
+    configured = store.configured.get(queue)
+    if configured is None:
+        return Activity.ACTIVE
+    settings, counts, keys = configured.settings, store.queues[queue], store.durable.keys
+    returning = [one.job for one in store.durable.returning if one.job.queue == queue]
+    if key and (limit := settings.max_concurrency_per_key):
+        right = key_right(execution)
+        if keys.capacity(queue, key, right, limit, 0) <= 0:
+            return Activity.IDLE  # its place would keep the key's holder from ending
+        same_key = sum(job.options.concurrency_key == key for job in returning)
+        active = counts.leased_by_key.get(key, 0) - same_key
+        if keys.capacity(queue, key, right, limit, active) <= 0:
+            return Activity.RETURNING
+    is_full = 0 < settings.max_concurrency <= counts.leased_to_workers - len(returning)
+    return Activity.RETURNING if is_full else Activity.ACTIVE

@@ -1,0 +1,31 @@
+"""A plain task that cannot suspend keeps no job from running. Its threads need real time."""
+
+import asyncio
+
+import pytest
+
+from support.tasks import threaded
+from timeball.client import Client, Worker, task
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "waiter",
+    [task(threaded.behind_an_event, queue="idle-thread"), threaded.behind_an_event_in_a_process],
+    ids=["thread", "process"],
+)
+async def test_a_thread_behind_an_event_frees_its_slot_and_its_queue(waiter, shared_cluster):
+    @task(queue=waiter.queue)
+    async def other() -> str:
+        return "done"
+
+    async with Client(shared_cluster.urls) as client:
+        await client.update_queue(waiter.queue, max_concurrency=1)
+        async with Worker(client, tasks=[waiter, other], concurrency=1):
+            job = await waiter.submit(client)
+            async with asyncio.timeout(30):
+                while await job.state() != "suspended":  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            assert await (await other.submit(client)).result(wait_ms=30_000) == "done"
+            await job.send_message("approval", "ann")
+            assert await job.result(wait_ms=30_000) == "ann"

@@ -1,0 +1,73 @@
+"""A wait in one thread does not suspend a run whose other threads still work."""
+
+import asyncio
+import threading
+
+import pytest
+
+from support.tasks import threaded
+from support.tasks.replays import started
+from timeball.client import current_execution, task
+from timeball.client.durable import threads
+
+
+async def names_of(execution):
+    return [each.name async for each in execution.client.checkpoints(execution.job.execution_id)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "function",
+    [
+        threaded.in_a_pool,
+        threaded.in_a_shared_pool,
+        threaded.beside_a_thread,
+        threaded.beside_the_handler,
+        threaded.in_an_async_task,
+        threaded.in_a_process,
+    ],
+    ids=lambda each: each.__name__,
+)
+async def test_a_run_suspends_only_after_another_thread_has_sent_its_request(function):
+    async with started(function if hasattr(function, "submit") else task(function)) as execution:
+        await execution.cluster.advance(seconds=1)
+        assert (await execution.view()).state == "scheduled"
+        assert "request/ask" in await names_of(execution)
+        await execution.send("approval", "ann")
+        assert await execution.result() == "ann"
+
+
+@pytest.mark.parametrize("in_checkpoint", [True, False])
+async def test_the_thread_of_a_library_does_not_prevent_a_suspension(in_checkpoint, monkeypatch):
+    ended = threading.Event()
+
+    def connect() -> None:
+        threading.Thread(target=ended.wait).start()
+
+    @task
+    def plain() -> None:
+        run = current_execution()
+        run.sync.checkpoint("connect", connect) if in_checkpoint else connect()
+        run.sync.receive("never")
+
+    monkeypatch.setattr(threads, "_UNKNOWN_S", 600 if in_checkpoint else 0.05)
+    try:
+        async with started(plain) as execution:
+            await execution.cluster.advance(seconds=1)
+            assert (await execution.view()).state == "scheduled"
+    finally:
+        ended.set()
+
+
+async def test_a_wait_in_a_thread_does_not_cancel_a_working_branch():
+    async def body(run):
+        async def ask():
+            await asyncio.to_thread(threading.Event().wait, 0.1)
+            await run.checkpoint("ask", int)
+
+        await asyncio.gather(asyncio.to_thread(threaded.wait, run), ask())
+
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=1)
+        assert (await execution.view()).state == "scheduled"
+        assert "ask" in await names_of(execution)
