@@ -16,7 +16,7 @@ from itertools import count
 from timeball.client.durable.branches import Task, current_branch
 from timeball.client.durable.names import MAX_NAME
 from timeball.client.handlers.durable_methods import SCOPE, Scope
-from timeball.client.handlers.exits import ORIGINS
+from timeball.client.handlers.exits import ORIGINS, record_later_tasks
 from timeball.client.transport.scopes import current_loop
 
 _DIGEST_CHARS = 24
@@ -59,7 +59,9 @@ class Scopes:
         if not name:
             raise ValueError("the name of a scope must not be empty")
         scope = Scope(self, self.current, self.qualify(name), is_passive)
-        self._open[scope] = current_branch(current_loop() is None)
+        if (loop := current_loop()) is not None and is_passive:
+            record_later_tasks(loop)
+        self._open[scope] = current_branch(loop is None)
         outer = SCOPE.set(scope)
         try:
             yield

@@ -56,16 +56,23 @@ class HandlerExited(Exception):
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory, once per loop. A factory that was there before is still used."""
-    loop.set_task_factory(_TaskFactory(loop.get_task_factory()))
+    loop.set_task_factory(_TaskFactory(loop.get_task_factory(), is_from_start=True))
+
+
+def record_later_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Install the task factory in a plain handler's own loop, which may have tasks already."""
+    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory, is_from_start=False))
 
 
 def is_observed(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the tasks and timers of a loop's handlers are recorded."""
-    return isinstance(loop.get_task_factory(), _TaskFactory)
+    """Whether all tasks and timers of a loop's handlers are recorded."""
+    return isinstance(factory := loop.get_task_factory(), _TaskFactory) and factory.is_from_start
 
 
 class _TaskFactory:
-    def __init__(self, previous: Callable[..., Any] | None) -> None:
+    def __init__(self, previous: Callable[..., Any] | None, is_from_start: bool) -> None:
+        self.is_from_start = is_from_start
         self._previous = previous
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:

@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 from datetime import timedelta
 
+import anyio
 import pytest
 
 from timeball.client import TaskFailed, Worker, current_execution, task
@@ -188,3 +189,23 @@ async def test_next_name_counts_in_each_scope_and_anew_in_each_replay():
 
     names, _, suspensions = await run_task(count)
     assert (names, suspensions) == (["turn", "turn 2", "turn 2 2", "turn 3", "inner", "turn"], 1)
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_passive_scope_suspends_in_the_event_loop_of_a_plain_task(in_thread):
+    def plain():
+        run = current_execution()
+
+        async def tool():
+            with run.scope("tool"):
+                if in_thread:
+                    return await anyio.to_thread.run_sync(run.sync.receive, "go", str)
+                return await run.receive("go", str)
+
+        async def agent():
+            with run.scope("agent", passive=True):
+                return await library(lambda: library(tool))
+
+        return asyncio.run(agent())
+
+    assert await run_task(plain, ("go", "a")) == ([["a"]], ["agent/tool/go"], 1)
