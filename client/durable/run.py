@@ -501,7 +501,7 @@ class DurableRun:
                 self._waits.add_branch(task)
             await self._errors.store(self._raised, blocking)
             self._queue_interruptions(branch)
-            if task is not None and call.kind != "value":
+            if task is not None and not isinstance(call, ValueCall | DeadlineCall):
                 timers = self._interruptions.timers_around(call.name, task)
                 self._interruptions.queue_deadlines(timers)
             self._decision.raise_if_stopped(blocking)

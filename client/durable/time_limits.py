@@ -101,6 +101,8 @@ class TimeLimits:
         call.name = call.scoped_name = surplus or DEADLINE + key
         self.made.add(call.name)
         self.interruptions.unfound.discard(call.name)
+        if not blocking and (task := asyncio.current_task()) is not None:
+            self.interruptions.timers_around(call.name, task)  # a replay names them alike
         if _ENDED + key in self.table.stored:
             return ""
         stored = self.table.stored.get(call.name)
