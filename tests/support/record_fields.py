@@ -55,10 +55,10 @@ NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
-    QueueCounts="leased_by_key leased_to_workflows",
+    QueueCounts="leased_by_key leased_to_workflows idle",
     RecurringJobs="_bounds",
     Declarations="_by_module",
-    DurableIndex="abandoned shortages",
+    DurableIndex="abandoned shortages returning",
     Receipt="_numbers",
     _Line="newest",  # one that has been leased counts as none
 )

@@ -139,6 +139,22 @@ RULES = (
         ["test_a_message_after_the_deadline_is_late_although_no_worker_saw_it_pass"],
     ),
     Mutant(
+        "suspension-cuts-off-a-working-thread",
+        "A wait in one thread does not suspend a run whose other threads work.",
+        f"{WAITS}._block",
+        " or self._are_threads_working()",
+        "",
+        ["test_a_run_suspends_only_after_another_thread_has_sent_its_request"],
+    ),
+    Mutant(
+        "idle-run-goes-on-without-a-slot",
+        "An idle run takes a slot and a place in its queue's limits before it goes on.",
+        f"{WAITS}._go_on",
+        "await self._idleness.end(blocking, within_s)",
+        "pass",
+        ["test_idle_runs_go_on_within_the_limits_and_before_a_backlog"],
+    ),
+    Mutant(
         "race-is-not-recorded",
         "The order in which a task has seen its outcomes is stored before its next effect.",
         "client/durable/order.py::RecordedOrder.add",

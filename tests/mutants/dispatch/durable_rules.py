@@ -13,6 +13,22 @@ CREATED_ONCE = ["test_child_is_created_once_and_its_result_wakes_the_parent_and_
 
 RULES = (
     Mutant(
+        "idle-lease-returns-beyond-its-limit",
+        "An idle lease becomes active only within the concurrency limit of its queue.",
+        f"{DURABLE}/idle.py::_admitted_as",
+        "Activity.RETURNING if is_full else Activity.ACTIVE",
+        "Activity.ACTIVE",
+        ["test_idle_leases_return_one_at_a_time_and_before_new_claims"],
+    ),
+    Mutant(
+        "idle-lease-blocks-the-holder-of-its-key",
+        "A lease does not return while another execution holds its key.",
+        f"{DURABLE}/idle.py::_admitted_as",
+        "return Activity.IDLE",
+        "return Activity.RETURNING",
+        ["test_an_idle_lease_does_not_keep_the_holder_of_its_key_from_ending"],
+    ),
+    Mutant(
         "durable-archived-child-starts-again",
         "A dead child or step resumes although it has left memory.",
         "cluster/state/archived_letters.py::_decode_related",

@@ -70,5 +70,6 @@ class DurableDriver(Driver):
 
 def _derived(machine):
     store = machine._store
-    by_queue = {name: counts.suspended for name, counts in machine.queues.items()}
-    return by_queue, store.durable.suspended, store.dead_bytes, store.finished_bytes
+    by_queue = {name: (x.suspended, x.idle, x.leased_by_key) for name, x in machine.queues.items()}
+    returning = set(map(identity, store.durable.returning))
+    return by_queue, returning, store.durable.suspended, store.dead_bytes, store.finished_bytes

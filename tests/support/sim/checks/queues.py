@@ -88,6 +88,7 @@ class LimitsChecker:
         """Log times of each queue's starts since its settings changed, or it has had a window."""
         self._with_window: set[str] = set()
         self._changes = 0
+        self._were_idle: set[Execution] = set()
 
     def find_violations(
         self, state: StateMachine, index: int, applied: ApplyResult
@@ -106,6 +107,7 @@ class LimitsChecker:
                 self.examined += len(new)
                 for complaint in self._judge(state, queue, new):
                     yield f"limits: {queue}: {complaint}"
+        self._were_idle = {one for one in state.leased.values() if one.is_idle}
 
     def _follow_changes(self, state: StateMachine, queues: list[str]) -> None:
         """Forget the starts of changed queues. A window must also hold across its change."""
@@ -123,7 +125,9 @@ class LimitsChecker:
 
     def _judge(self, state: StateMachine, queue: str, new: list[Execution]) -> Iterator[str]:
         settings = state.configured[queue].settings
-        held = [one for one in state.leased.values() if one.job.queue == queue]
+        of_queue = (one for one in state.leased.values() if one.job.queue == queue)
+        # An idle lease may have returned, or been made active, later in the same entry.
+        held = [one for one in of_queue if not (one.is_idle or one in self._were_idle)]
         keys = Counter(one.job.options.concurrency_key for one in held)
         if settings.state == "paused":
             yield f"{len(new)} are handed out while it is paused"
