@@ -290,7 +290,7 @@ class Recorder:
         first, second = (StoreUse("mail", "shop", digit * 32, "s3://é") for digit in "01")
         uses = [[first], [second, StoreUse("", "", "", "")], [StoreUse("é", "", "2" * 32, "/x")]]
         chosen: list[AnyOperation] = [operations.UseStores(each) for each in uses]
-        for operation in (*chosen, self.with_id(operations.ResetStores()), *reversed(chosen)):
+        for operation in (*chosen, operations.ResetStores(), *reversed(chosen)):
             self.apply(self.entries[-1][0] + 1, [operation])
 
     def record_large_values(self) -> None:
