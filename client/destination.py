@@ -15,7 +15,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import NotFound
-from timeball.client.messages import MAX_DELAY_MS, Duration
+from timeball.client.messages import MAX_DELAY_MS, Duration, clip
 from timeball.client.messages.durations import either
 from timeball.client.outbox.adapters import borrow as borrow
 from timeball.client.outbox.adapters.base import Borrowed as Borrowed
@@ -84,7 +84,7 @@ def reading_client(given: str, app: Any, blocking: bool) -> Any:
 def finding_client(given: str, app: Any, blocking: bool) -> Any:
     """Return the client for a stored id, which may come from a URL. Raises `NotFound`."""
     if not isinstance(given, str):
-        raise TypeError(f"expected a handle's id as a string, got {given!r:.80}")
+        raise TypeError(f"expected a handle's id as a string, got {clip(repr(given), 80)}")
     if not _HANDLE_ID.fullmatch(given) or (given.startswith(ID_PREFIX) and not _outboxes(app)):
         raise NotFound("no handle has such an id")
     return reading_client(given, app, blocking)

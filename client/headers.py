@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.messages import Idempotency, NewJob
+from timeball.client.messages import Idempotency, NewJob, clip
 
 MAX_HEADERS = 32
 MAX_HEADER_BYTES = 4_096
@@ -77,7 +77,7 @@ def checked_headers(headers: Mapping[str, str], task: str) -> dict[str, str]:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
             raise ValueError(
                 f"{task}: a header's name is 1 to 64 ASCII letters, digits, '_', '.', ':' or '-', "
-                f"got {name!r:.80}"
+                f"got {clip(repr(name), 80)}"
             )
         if is_reserved(name):
             raise ValueError(f"{task}: the header {name!r} is reserved; choose another name")

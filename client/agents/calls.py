@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from timeball.client.handlers.context import ExecutionContext, current_execution
-from timeball.client.messages import STREAM_NAME
+from timeball.client.messages import STREAM_NAME, clip
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -160,7 +160,7 @@ class TokenStream:
         if name is not None and not (isinstance(name, str) and re.fullmatch(STREAM_NAME, name)):
             raise ValueError(
                 "stream is the name of a stream: 1 to 100 letters, digits and characters of "
-                f"'_.:-', starting with a letter or digit; got {name!r:.80}"
+                f"'_.:-', starting with a letter or digit; got {clip(repr(name), 80)}"
             )
 
     @property

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
-from timeball.client.messages import Consistency, HistoryStatus, SearchPage
+from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
 from timeball.client.older_servers import comparing_headers
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
@@ -298,7 +298,9 @@ def segment(text: str) -> str:
     try:
         return quote(text, safe="")
     except (TypeError, UnicodeEncodeError):
-        raise InvalidRequest(f"expected an id or name as a string, got {text!r:.80}") from None
+        raise InvalidRequest(
+            f"expected an id or name as a string, got {clip(repr(text), 80)}"
+        ) from None
 
 
 def job_id_of(given: str) -> str:

@@ -63,7 +63,9 @@ def search_parameters(query: str | None, filters: SearchFilters) -> dict[str, An
 
 def _conditions(path: str, value: Any) -> Iterator[str]:
     if not path or value in ({}, [], ()):
-        raise InvalidRequest.at("args", f"expected a name and a value, got {path!r}: {value!r:.50}")
+        raise InvalidRequest.at(
+            "args", f"expected a name and a value, got {path!r}: {messages.clip(repr(value), 50)}"
+        )
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _conditions(f"{path}.{name}", inner)

@@ -47,6 +47,7 @@ from timeball.client.messages import (
     Checkpoint,
     CheckpointKind,
     NewJob,
+    clip,
     split_result,
 )
 from timeball.client.tasks.result_type import ResultType
@@ -318,7 +319,9 @@ def digest_of(name: str) -> str:
 
 def _shared(streams: StreamNames) -> dict[str, str]:
     if isinstance(streams, str):
-        raise TypeError(f"streams is a list of names, such as [{streams!r:.80}], or a dict")
+        raise TypeError(
+            f"streams is a list of names, such as [{clip(repr(streams), 80)}], or a dict"
+        )
     names = dict(streams) if isinstance(streams, Mapping) else {name: name for name in streams}
     for name in (*names, *names.values()):
         check_stream_name(name)
@@ -332,7 +335,7 @@ def check_stream_name(name: object) -> None:
     if not (isinstance(name, str) and _is_stream_name(name)):
         raise ValueError(
             "the name of a stream has 1 to 100 letters, digits and characters of '_.:-', and "
-            f"starts with a letter or digit; got {name!r:.80}"
+            f"starts with a letter or digit; got {clip(repr(name), 80)}"
         )
 
 

@@ -21,7 +21,7 @@ from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import TICKS
-from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint
+from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint, clip
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
@@ -34,11 +34,14 @@ _OPT_OUT = "If the difference does not matter, make the call inside `with run.un
 def checked_name(name: object) -> str:
     """Return a name as a plain string. Raises TypeError or ValueError."""
     if not isinstance(name, str):
-        raise TypeError(f"the first argument of a durable call is its name, got {name!r:.80}")
+        raise TypeError(
+            f"the first argument of a durable call is its name, got {clip(repr(name), 80)}"
+        )
     name = str.encode(name, errors="backslashreplace").decode()  # a lone surrogate cannot be sent
     if not 0 < len(name) <= MAX_NAME or name[0] == "$":
         raise ValueError(
-            f"a name has 1 to {MAX_NAME} characters and does not start with '$', got {name!r:.80}"
+            f"a name has 1 to {MAX_NAME} characters and does not start with '$', got"
+            f" {clip(repr(name), 80)}"
         )
     return name
 

@@ -17,6 +17,7 @@ from timeball.client.durable.branches import Task, current_branch
 from timeball.client.durable.names import MAX_NAME
 from timeball.client.handlers.durable_methods import SCOPE, Scope
 from timeball.client.handlers.exits import ORIGINS, record_later_tasks
+from timeball.client.messages import clip
 from timeball.client.transport.scopes import current_loop
 
 _DIGEST_CHARS = 24
@@ -55,7 +56,7 @@ class Scopes:
     def enter(self, name: str, is_passive: bool) -> Iterator[None]:
         """Open a scope inside the current one."""
         if not isinstance(name, str):
-            raise TypeError(f"the first argument of scope is its name, got {name!r:.80}")
+            raise TypeError(f"the first argument of scope is its name, got {clip(repr(name), 80)}")
         if not name:
             raise ValueError("the name of a scope must not be empty")
         scope = Scope(self, self.current, self.qualify(name), is_passive)

@@ -22,6 +22,7 @@ from contextvars import Context, copy_context
 from typing import Any, Literal, TypeVar
 
 from timeball.client import django_project
+from timeball.client.messages import clip
 from timeball.client.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
 
@@ -76,8 +77,8 @@ def name_of(hook: Hook) -> str:
 def _check(kind: HookKind, hook: Hook) -> None:
     if not callable(hook) or isinstance(getattr(hook, "_hooks", None), Hooks):
         raise TypeError(
-            f"{kind} takes a plain or async function, got {hook!r:.80}; to run a task, enqueue it "
-            "in that function"
+            f"{kind} takes a plain or async function, got {clip(repr(hook), 80)}; to run a task, "
+            "enqueue it in that function"
         )
     if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise TypeError(

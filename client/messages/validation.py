@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, inspect
 
-from timeball.client.messages.base import NAME_RULE, QUEUE_NAME
+from timeball.client.messages.base import NAME_RULE, QUEUE_NAME, clip
 
 MAX_FIELD = 200
 MAX_DETAIL = 500
@@ -88,7 +88,7 @@ def explain(error: msgspec.ValidationError, kind: Any, document: Any = UNSET) ->
         detail = f"expected {_describe(types)}{unit}{_got(value, detail)}"
     elif _OUT_OF_RANGE.match(detail):
         detail = "the value is out of range: numbers have at most 64 bits, years four digits"
-    return path.removeprefix(".")[:MAX_FIELD], detail[:MAX_DETAIL]
+    return path.removeprefix(".")[:MAX_FIELD], clip(detail, MAX_DETAIL)
 
 
 def explain_json(data: bytes) -> str:

@@ -13,7 +13,7 @@ from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
 from timeball.client.handlers.durable_methods import Snooze
-from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.messages import MAX_DELAY_MS, clip
 from timeball.client.runners.attempt import result_of, tail_text
 
 FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
@@ -74,7 +74,9 @@ def snooze_of(header: str) -> Snooze | RequestFailed:
     try:
         return Snooze(timedelta(milliseconds=int(header)))
     except (ValueError, TypeError, OverflowError):
-        return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {header[:40]!r}")
+        return RequestFailed(
+            f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {clip(header, 40)!r}"
+        )
 
 
 def retry_after(header: str, wall_ms: int, default_ms: int) -> int:

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, current_execution
-from timeball.client.messages import Delivery
+from timeball.client.messages import Delivery, clip
 from timeball.client.runners.attempt import environment
 from timeball.client.runners.command import CommandExecutor
 from timeball.client.runners.process_group import SHELL, ProcessGroup
@@ -47,10 +47,10 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
         if not self.command.strip() or "\0" in self.command:
             raise ValueError("the command must not be empty or contain a NUL character")
         if self.user and not USER_NAME.fullmatch(self.user):
-            raise ValueError(f"{self.user[:40]!r} is not a user name")
+            raise ValueError(f"{clip(self.user, 40)!r} is not a user name")
         for name, value in self.env.items():
             if not name or "=" in name or "\0" in name + value:
-                raise ValueError(f"the variable {name[:40]!r} has '=' in its name, or a NUL")
+                raise ValueError(f"the variable {clip(name, 40)!r} has '=' in its name, or a NUL")
 
     @staticmethod
     def of(payload: object) -> Command | None:

@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from timeball.client.messages import clip
 from timeball.client.store.backends import Backend, Bucket, Directory
 
 STORE_VARIABLE = "TIMEBALL_STORE"
@@ -47,7 +48,9 @@ def _parse_keep(text: str | None) -> int:
         return DEFAULT_KEEP_MS
     found = re.fullmatch(r"([0-9]{1,5})([smhd])", text)
     if found is None or (keep_ms := int(found[1]) * _UNIT_MS[found[2]]) < _MIN_KEEP_MS:
-        raise ValueError(f"keep must be at least 10s, such as 90m, 12h or 7d; got {text!r:.40}")
+        raise ValueError(
+            f"keep must be at least 10s, such as 90m, 12h or 7d; got {clip(repr(text), 40)}"
+        )
     return keep_ms
 
 

@@ -32,6 +32,7 @@ from timeball.client.messages import (
     JobCreated,
     MessageSent,
     ResultTypes,
+    clip,
 )
 from timeball.client.messages.durations import either
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
@@ -388,8 +389,8 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
             created = JobCreated("created", job_id_of(given), given)
             return bind(client, partial(task._result, client), created)
     raise NotFound(
-        f"task {task.name!r} has no job {given[:80]!r} in queue {task.queue!r}, or it is no longer "
-        "retained"
+        f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
+        "longer retained"
     )
 
 

@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from timeball.client import errors
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
+from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem, clip
 from timeball.client.messages.validation import explain_encoding
 from timeball.client.times import all_normalized, encode_time, normalized
 from timeball.client.transport.call_state import SeenIndex
@@ -439,7 +439,9 @@ def target(path: str, query: Mapping[str, str | int]) -> str:
     try:
         return f"{path}?{urlencode(query)}" if query else path
     except UnicodeEncodeError as error:
-        raise errors.InvalidRequest(f"{error.object!r:.80} is not valid Unicode") from None
+        raise errors.InvalidRequest(
+            f"{clip(repr(error.object), 80)} is not valid Unicode"
+        ) from None
 
 
 def encode_request(request: object) -> bytes:

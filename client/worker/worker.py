@@ -32,6 +32,7 @@ from timeball.client.api.queues import expect_worker
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
+from timeball.client.messages import clip
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.outbox.outbox import outboxes_of
 from timeball.client.outbox.relay import Relay
@@ -337,4 +338,4 @@ def _without_django_state() -> contextvars.Context:
 def _task_name(context: ExecutionContext) -> str:
     payload = context.payload
     name = payload.get("task") if isinstance(payload, dict) else None
-    return f"task {name[:200]!r}" if isinstance(name, str) else "a job without a task name"
+    return f"task {clip(name, 200)!r}" if isinstance(name, str) else "a job without a task name"

@@ -14,7 +14,7 @@ import msgspec
 from timeball.client.api.workflows import encode_steps
 from timeball.client.headers import ignoring_headers
 from timeball.client.hooks.enqueue import OutgoingCall, aprepare, needs_preparing, prepare
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
+from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep, clip
 from timeball.client.store.references import movable_bytes
 from timeball.client.transport.flow import encode_request
 from timeball.client.transport.scopes import current_loop
@@ -158,7 +158,7 @@ def as_call(job: FollowUp) -> OutgoingCall:
     if isinstance(job, NewJob):
         return OutgoingCall(None, job)
     if not isinstance(job, Step):
-        raise TypeError(f"expected task.step(...) or a NewJob, got {job!r:.80}")
+        raise TypeError(f"expected task.step(...) or a NewJob, got {clip(repr(job), 80)}")
     if job._parents:
         raise ValueError(f"{job!r} waits for other steps, which a job cannot; use add_steps")
     return job._call  # without `after` and `when`, it is encoded as a job

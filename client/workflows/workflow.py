@@ -24,6 +24,7 @@ from timeball.client.messages import (
     WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
+    clip,
     is_reference,
 )
 from timeball.client.times import Duration
@@ -284,7 +285,7 @@ class Workflow(Generic[T_co]):
             if is_own:
                 return client
         raise NotFound(
-            f"workflow {self.name!r} has no run {given[:80]!r}, or it is no longer retained"
+            f"workflow {self.name!r} has no run {clip(given, 80)!r}, or it is no longer retained"
         )
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:

@@ -17,7 +17,7 @@ from timeball.client.errors import (
     TooLarge,
     Unavailable,
 )
-from timeball.client.messages import FieldError
+from timeball.client.messages import FieldError, clip
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
@@ -196,13 +196,13 @@ def no_such_job(request: Request) -> NotFound:
     """Return the error for a job id or name in the path that matches no job."""
     field = "job_id" if "job_id" in request.parameters else "name"
     text = request.parameters[field]
-    return NotFound.at(field, f"no job {text[:80]!r}; {id_hint(text, MAY_BE_GONE)}")
+    return NotFound.at(field, f"no job {clip(text, 80)!r}; {id_hint(text, MAY_BE_GONE)}")
 
 
 def no_such_execution(text: str) -> NotFound:
     """Return the error for an execution id that matches no execution."""
     hint = id_hint(text, MAY_BE_GONE)
-    return NotFound.at("execution_id", f"no execution {text[:MAX_ID_SHOWN]!r}; {hint}")
+    return NotFound.at("execution_id", f"no execution {clip(text, MAX_ID_SHOWN)!r}; {hint}")
 
 
 def version_mismatch(request: Request, version: int) -> PreconditionFailed:
@@ -246,7 +246,9 @@ def require_workflows(services: Services) -> None:
 
 def no_such_workflow(text: str) -> NotFound:
     """Return the error for a workflow id that matches no workflow."""
-    return NotFound.at("workflow_id", f"no workflow {text[:80]!r}; {id_hint(text, MAY_BE_GONE)}")
+    return NotFound.at(
+        "workflow_id", f"no workflow {clip(text, 80)!r}; {id_hint(text, MAY_BE_GONE)}"
+    )
 
 
 def refusal_error(

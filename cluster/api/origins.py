@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 
 from timeball.client.errors import PermissionDenied
+from timeball.client.messages import clip
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.http.messages import Request, Response
 
@@ -60,7 +61,7 @@ class OriginPolicy:
         if site == "same-origin" or (site is None and _is_own_page(origin, request)):
             return ""
         raise PermissionDenied(
-            f"browser requests from the origin {origin[:_SHOWN]!r} are not allowed;"
+            f"browser requests from the origin {clip(origin, _SHOWN)!r} are not allowed;"
             " to allow them, add it to process.allowed_origins on every node"
         )
 
@@ -117,7 +118,7 @@ def _check_host(host: str, allowed: frozenset[str]) -> None:
         ipaddress.ip_address(name)
     except ValueError:
         raise PermissionDenied(
-            f"this node does not serve the host name {name[:_SHOWN]!r}; use localhost or an IP"
+            f"this node does not serve the host name {clip(name, _SHOWN)!r}; use localhost or an IP"
             " address, or add the name to process.allowed_hosts in its configuration file"
         ) from None
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from urllib.parse import unquote
 
 from timeball.client.errors import InvalidRequest, MethodNotAllowed, NotFound
+from timeball.client.messages import clip
 from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.http.messages import NO_PARAMETERS
@@ -135,7 +136,7 @@ class Router:
         hint = "/v1/openapi.json lists the routes"
         if "" in given[1:]:
             hint = "the path has an empty id or name, or an extra slash"
-        raise NotFound(f"no route {path[:200]}: {hint}")
+        raise NotFound(f"no route {clip(path, 200)}: {hint}")
 
 
 def _with_head(methods: Collection[str]) -> set[str]:

@@ -116,8 +116,8 @@ def parse_search(given: dict[str, str]) -> Parsed:
         if not token.name:
             raise InvalidRequest.at(
                 "arg",
-                f"expected name=value, got {token.text[:50]!r}; put a value that has spaces in"
-                " double quotes",
+                f"expected name=value, got {messages.clip(token.text, 50)!r}; put a value that"
+                " has spaces in double quotes",
             )
         terms.append(_argument_term(token))
     keys = {one.name: query.text(one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
@@ -196,15 +196,15 @@ def _field_term(field: str, value: str) -> Term:
         return Term(values=(value.lower(),), place=_KEYS[field])
     if field == "error":
         if not words_of(value):
-            raise InvalidRequest.at("q", f"`error:` needs a word, got {value[:50]!r}")
+            raise InvalidRequest.at("q", f"`error:` needs a word, got {messages.clip(value, 50)!r}")
         return Term(words=_words(value))
     if re.fullmatch(r"wf-[0-9]+", value):
         return Term(values=(value,))
     if not (term := _id_term(value)).job:
         raise InvalidRequest.at(
             "q",
-            f"`id:` needs the id of an execution, job or workflow, got {value[:50]!r};"
-            " for an argument, write id=…",
+            "`id:` needs the id of an execution, job or workflow, got"
+            f" {messages.clip(value, 50)!r}; for an argument, write id=…",
         )
     return term
 
@@ -232,6 +232,6 @@ def parse_filter(call: ScopedCall, query: QueryString, state: str, content: Quer
 def _parse_workflow(query: QueryString) -> str | None:
     text = query.get("workflow")
     if text is not None and decode_workflow_id(text) < 0:
-        detail = id_hint(text, f"expected an id such as wf-4096, got {text[:50]!r}")
+        detail = id_hint(text, f"expected an id such as wf-4096, got {messages.clip(text, 50)!r}")
         raise InvalidRequest.at("workflow", detail)
     return None if text is None else workflow_label(decode_workflow_id(text))

@@ -44,8 +44,8 @@ class QueueScope:
         """Raise PermissionDenied unless the queue is in scope, whether or not it exists."""
         if not self.allows(queue):
             raise PermissionDenied(
-                f"{prefix}queue: this API key may not use queue {queue[:80]!r}; it is limited to"
-                f" {', '.join(self.patterns)}"
+                f"{prefix}queue: this API key may not use queue {messages.clip(queue, 80)!r};"
+                f" it is limited to {', '.join(self.patterns)}"
             )
 
     def confine(self, job: messages.NewJob, prefix: str, header_key: str = "") -> messages.NewJob:

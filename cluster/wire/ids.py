@@ -58,7 +58,7 @@ def decode_execution_id(text: str) -> tuple[int, int]:
     dash = text.find("-")
     job, nominal_ms = _number(text, 0, dash), _number(text, dash + 1, len(text))
     if job < 0 or nominal_ms < 0:
-        raise ValueError(f"not an execution id: {text[:_SHOWN]!r}")
+        raise ValueError(f"not an execution id: {messages.clip(text, _SHOWN)!r}")
     return job, nominal_ms
 
 
@@ -66,7 +66,7 @@ def decode_job_id(text: str) -> int:
     """Parse a job id. Raises ValueError if it is malformed."""
     job = _number(text, 0, len(text))
     if job < 0:
-        raise ValueError(f"not a job id: {text[:_SHOWN]!r}")
+        raise ValueError(f"not a job id: {messages.clip(text, _SHOWN)!r}")
     return job
 
 
@@ -109,7 +109,7 @@ def _number(text: str, start: i64, end: i64) -> i64:
 def check_queue_name(name: str, prefix: str = "") -> None:
     """Raise InvalidRequest for the field `prefix` + "queue" if `name` is not a valid queue name."""
     if not _can_name_queue(name):
-        detail = f"expected {NAME_RULE}, got {name[:80]!r}"
+        detail = f"expected {NAME_RULE}, got {messages.clip(name, 80)!r}"
         raise InvalidRequest.at(f"{prefix}queue", detail)
 
 

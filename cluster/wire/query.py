@@ -98,7 +98,9 @@ class QueryString(dict[str, str]):
         is_number = text.isascii() and text.isdigit() and len(text) <= 19
         if is_number and bounds.ge <= int(text) <= bounds.le:
             return int(text)
-        detail = f"expected an integer from {bounds.ge} to {bounds.le}, got {text[:50]!r}"
+        detail = (
+            f"expected an integer from {bounds.ge} to {bounds.le}, got {messages.clip(text, 50)!r}"
+        )
         raise InvalidRequest.at(parameter.name, detail)
 
     def text(self, parameter: Parameter) -> str | None:
@@ -115,7 +117,9 @@ class QueryString(dict[str, str]):
         value = self.get(name)
         if value is None or value in choices:
             return value
-        raise InvalidRequest.at(name, f"expected one of {', '.join(choices)}, got {value[:50]!r}")
+        raise InvalidRequest.at(
+            name, f"expected one of {', '.join(choices)}, got {messages.clip(value, 50)!r}"
+        )
 
     def queue(self) -> str | None:
         """Parse `queue`, a queue name."""

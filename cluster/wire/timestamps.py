@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import MAX_INSTANT_MS
+from timeball.client.messages import MAX_INSTANT_MS, clip
 
 MAX_TEXT: Final = 64
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -48,7 +48,7 @@ def parse_timestamp(value: str | int, field: str, prefix: str = "") -> int:
 def _parse_text(text: str, field: str) -> int:
     found = _GRAMMAR.fullmatch(text) if len(text) <= MAX_TEXT else None
     if found is None:
-        raise InvalidRequest.at(field, f"{_EXPECTED}, got {text[:MAX_TEXT]!r}")
+        raise InvalidRequest.at(field, f"{_EXPECTED}, got {clip(text, MAX_TEXT)!r}")
     date, time, fraction, offset = found.group("date", "time", "fraction", "offset")
     if offset is None:
         raise InvalidRequest.at(field, f"{text!r} has no offset: add Z or ±hh:mm")

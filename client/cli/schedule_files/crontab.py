@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 from timeball.client.cli.schedule_files.crontab_mail import addresses
 from timeball.client.cli.schedule_files.crontab_times import translate
 from timeball.client.cli.schedule_files.upload import InvalidFile
+from timeball.client.messages import clip
 from timeball.client.runners.job_command import USER_NAME, Command
 
 _BLANKS = " \t"
@@ -176,8 +177,8 @@ class _Reader:
             user, remainder = [*re.split("[ \t]+", rest, maxsplit=1), ""][:2]
             if not USER_NAME.fullmatch(user) or not remainder:
                 raise ValueError(
-                    f"expected a user name and a command after the schedule, got {rest[:60]!r};"
-                    " omit --system for a crontab without a user column"
+                    f"expected a user name and a command after the schedule, got"
+                    f" {clip(rest, 60)!r}; omit --system for a crontab without a user column"
                 )
             rest = remainder
         if rest.startswith("*"):
@@ -254,7 +255,8 @@ def _unquoted(value: str) -> str:
     inner, quote, rest = value[1:].partition(value[0])
     if not quote or rest:
         raise ValueError(
-            f"the value {value[:60]} must end at its closing quote; a comment needs its own line"
+            f"the value {clip(value, 60)} must end at its closing quote; a comment needs its own"
+            " line"
         )
     return inner
 
@@ -267,7 +269,7 @@ def _diagnosis(line: str) -> str:
         return "a crontab sets variables without `export`"
     return (
         "expected NAME=value, or five time fields (or a name such as @daily) and a command, got"
-        f" {line[:60]!r}"
+        f" {clip(line, 60)!r}"
     )
 
 

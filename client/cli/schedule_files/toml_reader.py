@@ -109,7 +109,9 @@ def _parse_toml(source: str, text: str) -> Table:
             detail += "; for a crontab, use `timeball schedule import`"
         elif detail == "Invalid value" or "newline or end of document" in detail:
             detail += "; text must be in quotes"
-        raise InvalidFile([f"{source}:{number}: not valid TOML: {detail}: {line[:80]}"]) from None
+        raise InvalidFile(
+            [f"{source}:{number}: not valid TOML: {detail}: {messages.clip(line, 80)}"]
+        ) from None
 
 
 def _owner(document: Table) -> str:

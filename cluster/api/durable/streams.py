@@ -151,7 +151,9 @@ async def _with_index(
 
 def _parse_position(field: str, text: str) -> Position:
     if (found := re.fullmatch(_POSITION, text)) is None:
-        raise InvalidRequest.at(field, f"expected a position of the stream, got {text[:50]!r}")
+        raise InvalidRequest.at(
+            field, f"expected a position of the stream, got {messages.clip(text, 50)!r}"
+        )
     return Position(*(int(number or 0) for number in found.groups()))
 
 

@@ -18,6 +18,7 @@ import msgspec
 from mypy_extensions import mypyc_attr
 
 from timeball.client.errors import InvalidRequest, NotAcceptable, UnsupportedMediaType
+from timeball.client.messages import clip
 from timeball.cluster.api.encoding.decode_errors import (
     normalize_body,
     syntax_error,
@@ -107,7 +108,9 @@ def response_format(accept: str, default: Format) -> Format:
         if quality > best_quality or (quality == best_quality and form == default):
             best, best_quality = form, quality
     if best is None:
-        raise NotAcceptable(f"{accept[:100]!r}: accept application/json or application/msgpack")
+        raise NotAcceptable(
+            f"{clip(accept, 100)!r}: accept application/json or application/msgpack"
+        )
     return best
 
 

@@ -154,8 +154,8 @@ def _parse_key(body: messages.NewApiKey, digest: bytes, now_ms: int) -> ApiKey:
         if re.match(messages.QUEUE_PATTERN, pattern) is None:
             raise InvalidRequest.at(
                 f"queues[{index}]",
-                f"expected a queue name or a prefix such as 'billing-*', got {pattern[:80]!r};"
-                " to allow all queues, give none",
+                "expected a queue name or a prefix such as 'billing-*', got"
+                f" {messages.clip(pattern, 80)!r}; to allow all queues, give none",
             )
     roles = tuple(role for role in ROLES if role in body.roles)
     queues = tuple(sorted(set(body.queues)))

@@ -264,7 +264,9 @@ async def get_node(call: ApiCall) -> messages.Replacement:
     nodes = services.roster.nodes
     if name not in [node.name for node in nodes]:
         known = ", ".join(node.name for node in nodes)
-        raise NotFound.at("name", f"no node is named {name[:80]!r}; the nodes are {known}")
+        raise NotFound.at(
+            "name", f"no node is named {messages.clip(name, 80)!r}; the nodes are {known}"
+        )
     peers = {peer.name: peer for peer in replica.peers()}
     own = PeerStatus(me, True, replica.last_index, 0.0, replica.standing, replica.incarnation)
     status = peers.get(name, own)

@@ -141,7 +141,9 @@ def _parse_names(
     for word in words:
         if word not in known:
             expected = ", ".join(known)
-            raise InvalidRequest.at(name, f"expected one or more of {expected}; got {word[:50]!r}")
+            raise InvalidRequest.at(
+                name, f"expected one or more of {expected}; got {messages.clip(word, 50)!r}"
+            )
     return frozenset().union(*(known[word] for word in words))
 
 
@@ -153,7 +155,7 @@ def parse_position(text: str, field: str) -> Position | None:
     if _is_number(index, 16) and int(index) <= MAX_INDEX and (not dash or _is_number(place, 9)):
         return Position(int(index), int(place) + 1) if dash else behind(int(index))
     raise InvalidRequest.at(
-        field, f"expected a log index, an event id or {OLDEST!r}, got {text[:50]!r}"
+        field, f"expected a log index, an event id or {OLDEST!r}, got {messages.clip(text, 50)!r}"
     )
 
 

@@ -146,7 +146,9 @@ async def _replace(
 def _parse_name(request: Request) -> str:
     name = request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None:
-        raise InvalidRequest.at("name", f"expected {messages.NAME_RULE}, got {name[:80]!r}")
+        raise InvalidRequest.at(
+            "name", f"expected {messages.NAME_RULE}, got {messages.clip(name, 80)!r}"
+        )
     return name
 
 

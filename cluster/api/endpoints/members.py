@@ -205,7 +205,9 @@ def _require_member(services: Services, name: str) -> ClusterMember:
     members = services.replica.members
     if (member := members.get(name)) is None:
         known = ", ".join(members.names)
-        raise NotFound.at("name", f"no node is named {name[:80]!r}; the nodes are {known}")
+        raise NotFound.at(
+            "name", f"no node is named {messages.clip(name, 80)!r}; the nodes are {known}"
+        )
     return member
 
 

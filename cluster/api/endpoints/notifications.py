@@ -246,7 +246,8 @@ def _check_mail(args: dict[str, Any]) -> None:
         raise InvalidRequest.at("job.args.to", "give at least one address")
     for address in [*mail.to, *filter(None, [mail.sender])]:
         if not re.match(messages.MAIL_ADDRESS, address):
-            detail = f"expected a plain address such as ops@example.com, got {address[:80]!r}"
+            shown = messages.clip(address, 80)
+            detail = f"expected a plain address such as ops@example.com, got {shown!r}"
             raise InvalidRequest.at("job.args", detail)
 
 

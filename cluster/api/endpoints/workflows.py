@@ -225,7 +225,9 @@ def _named_step(call: ApiCall, workflow: Workflow, wanted: int | None) -> list[v
     name = call.query["step"]
     step = workflow.find(name)
     if step is None:
-        detail = f"workflow {encode_workflow_id(workflow.id)} has no step {name[:140]!r}"
+        detail = (
+            f"workflow {encode_workflow_id(workflow.id)} has no step {messages.clip(name, 140)!r}"
+        )
         raise NotFound.at("step", detail)
     return [step] if wanted in (None, views.step_state(call.services.state, *step)) else []
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import SMALL_VALUE_BYTES, STORED_MARK, is_reference
+from timeball.client.messages import SMALL_VALUE_BYTES, STORED_MARK, clip, is_reference
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
@@ -85,7 +85,7 @@ def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any
         raise InvalidRequest.at("args", "the job has no named arguments: replace its `payload`")
     for name in removed:
         if name not in old:
-            raise InvalidRequest.at("remove", f"the job has no argument {name[:80]!r}")
+            raise InvalidRequest.at("remove", f"the job has no argument {clip(name, 80)!r}")
     gone = set(removed)
     kept = {name: value for name, value in old.items() if name not in gone}
     if _is_large(changed) or _is_large([old.get(name) for name in changed]):

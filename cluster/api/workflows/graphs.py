@@ -107,12 +107,14 @@ async def _parents_of(
     parents: list[list[int]] = []
     for place, name in enumerate(names):
         if _is_name(name) is None:
-            raise InvalidRequest.at("steps", f"invalid step name {name[:140]!r}: use {_NAME_RULE}")
+            raise InvalidRequest.at(
+                "steps", f"invalid step name {messages.clip(name, 140)!r}: use {_NAME_RULE}"
+            )
         found: list[int] = []
         for parent in dict.fromkeys(specs[place].after):
             position = places.get(parent)
             if position is None:
-                detail = f"unknown step {parent[:140]!r}: name a step of this request"
+                detail = f"unknown step {messages.clip(parent, 140)!r}: name a step of this request"
                 raise InvalidRequest.at(f"steps.{name}.after", detail)
             found.append(position)
         parents.append(found)

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages import clip
 from timeball.cluster.api.call import ApiCall
 
 
@@ -61,7 +62,7 @@ def repeated_name_errors(call: ApiCall) -> dict[int, InvalidRequest]:
         names = list(map(str, holder.steps or ()))
         if len(set(names)) < len(names):
             name = next(name for name, count in Counter(names).items() if count > 1)
-            detail = f"more than one step is named {name[:140]!r}: give each step its own name"
+            detail = f"more than one step is named {clip(name, 140)!r}: give each step its own name"
             errors[place] = InvalidRequest.at("steps", detail)
     return errors
 

@@ -83,3 +83,4 @@ FREE_RESUMPTIONS: Final = 13  # a rate limit does not count them
 STORE_USES: Final = 13  # the object store of each app's workers
 BOUNDED_REGISTRIES: Final = 13  # notification rules and bulk actions have parts of the budget
 IDLE_LEASES: Final = 13  # a lease whose task only waits counts against no concurrency limit
+MARKED_SUMMARIES: Final = 13  # a child's error that is cut to fit a full table ends with a mark

@@ -84,12 +84,14 @@ def call_outcome(
     failed = replace(call, status=CheckpointStatus.FAILED, error=error)
     if has_memory and table.fits(level, checkpoint_bytes(failed)):
         return failed
-    summary = AttemptError(_start_of(error.error_type), _start_of(error.message))
+    summary = AttemptError(_start_of(level, error.error_type), _start_of(level, error.message))
     return replace(failed, error=summary)
 
 
-def _start_of(text: str) -> str:
-    return text.encode()[:_SUMMARY_BYTES].decode(errors="ignore")
+def _start_of(level: int, text: str) -> str:
+    data = text.encode()
+    mark = "…" if len(data) > _SUMMARY_BYTES and level >= feature_levels.MARKED_SUMMARIES else ""
+    return data[: _SUMMARY_BYTES - len(mark.encode())].decode(errors="ignore") + mark
 
 
 def _error_of(child: Execution) -> AttemptError:

@@ -319,3 +319,13 @@ def test_overdraft_passes_to_the_child_of_its_holder_and_is_bounded(driver, monk
     assert driver.complete(child, bytes(90_000)) is ItemResult.NO_ROOM
     assert child.attempts_used == 0
     assert driver.complete(child, bytes(9_000)) is ItemResult.ACCEPTED
+
+
+def test_childs_error_that_is_cut_at_a_full_budget_is_marked():
+    driver = DurableDriver()
+    parent = driver.submit()
+    child = driver.call(parent, "a")
+    driver.apply(op.SetBudget(Budget(1)))
+    driver.fail(child, error_type="Damaged", message="x" * 500)
+    error = parent.table.checkpoints["a"].error
+    assert (error.error_type, error.message) == ("Damaged", "x" * 97 + "…")
