@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -149,6 +150,10 @@ class Archive:
             return one, 0 if one is None else execution_bytes(one.execution)
 
         return await self._shared.get((job_id, nominal_ms), load)
+
+    def turn(self, job_id: int, nominal_ms: int) -> AbstractAsyncContextManager[None]:
+        """Hold this while calling `execution` for one that is likely to be large."""
+        return self._shared.turn((job_id, nominal_ms))
 
     async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
         """Look up as many leading ones as fit in a page, by job id and nominal time."""

@@ -10,7 +10,7 @@ import asyncio
 import base64
 import re
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext, suppress
 from itertools import accumulate, takewhile
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
@@ -36,13 +36,14 @@ from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply, boolean, prefer
 from timeball.cluster.api.views.durable import split_items
+from timeball.cluster.archive.shared_reads import LARGE_BYTES
 from timeball.cluster.http.messages import Response, StreamBroken
 from timeball.cluster.http.messages import Stream as Body
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.streams import Stream, chunk_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.streams import Chunk
-from timeball.cluster.wire.ids import execution_state
+from timeball.cluster.wire.ids import decode_execution_id, execution_state
 from timeball.cluster.wire.query import Parameter
 
 endpoints = Endpoints("durable tasks")
@@ -168,13 +169,24 @@ class _Reader:
         self._starts_at_end = position is None
         self._position = position or Position(0, 0)
         self._encode = encode
+        self._is_small = False
 
     async def _find(self) -> tuple[Execution, Stream]:
         parameters = self._call.request.parameters
-        execution = await require_execution(self._call, parameters["execution_id"])
+        execution = await self._load(parameters["execution_id"])
         streams = None if execution.table is None else execution.table.streams
         by_name = {} if streams is None else streams.by_name
         return execution, by_name.get(parameters["stream"], _NO_STREAM)
+
+    async def _load(self, execution_id: str) -> Execution:
+        services, identity = self._call.services, (0, 0)
+        with suppress(ValueError):  # `require_execution` explains what is wrong
+            identity = decode_execution_id(execution_id)
+        is_quick = self._is_small or services.state.execution(*identity) is not None
+        async with nullcontext() if is_quick else services.archive.turn(*identity):
+            execution = await require_execution(self._call, execution_id)
+        self._is_small = execution.table is None or execution.table.size < LARGE_BYTES
+        return execution
 
     async def check_position(self, field: str) -> None:
         """Raise NotFound unless this node has the execution, and the stream has come this far."""

@@ -306,3 +306,29 @@ async def test_a_child_in_another_queue_reaches_only_the_streams_that_its_parent
     expected = 'id: 1-1\ndata: "tokens 1"\n\nid: 2-2\ndata: "tokens 2"\n\n'
     assert await read(nodes, f"{path}?follow=false") == expected
     assert (await nodes.ask(worker, "GET", f"{path}?follow=false")).status == 404
+
+
+@virtual
+async def test_readers_of_many_archived_streams_leave_the_archive_to_others(
+    history_nodes, monkeypatch
+):
+    nodes, runs = history_nodes("a"), []
+    client = await nodes.ready()
+    for _ in range(8):
+        runs.append(run := await Run.start(client))
+        await run.write("$streams", append=StreamAppend(1, [StreamItem("out", HALF_MB)]))
+        await run.complete()
+    await nodes.run(20)
+    storage, busy, waits = (await nodes.serving()).group.archive.storage, asyncio.Lock(), []
+    read_archive, clock = storage.read, asyncio.get_running_loop().time
+
+    async def slow(command, expected):
+        began_s = clock()
+        async with busy:
+            waits.append(clock() - began_s)
+            await asyncio.sleep(1)
+            return await read_archive(command, expected)
+
+    monkeypatch.setattr(storage, "read", slow)
+    assert await asyncio.gather(*(count_items(client, run.id) for run in runs)) == [1] * 8
+    assert (len(waits), max(waits) < 2) == (8, True)
