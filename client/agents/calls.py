@@ -14,11 +14,14 @@ from __future__ import annotations
 import functools
 import hashlib
 import inspect
+import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
+
+import msgspec
 
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import STREAM_NAME, clip
@@ -27,6 +30,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _USES_DURABLE_CALLS = "_timeball_uses_durable_calls"
 _MAX_LABEL = 64
+_AS_TEXT = "$json"
 
 
 def uses_durable_calls(tool: F) -> F:
@@ -104,6 +108,21 @@ def checkpoint_sync(name: str, function: Callable[[], Any]) -> Any:
         return function()
     with run.unchecked():
         return run.sync.checkpoint(run.next_name(_label(name)), function)
+
+
+def storable(data: Any) -> Any:
+    """Return JSON-like data as it is, or as its text if it has an integer beyond 64 bits."""
+    try:
+        msgspec.msgpack.encode(data)
+    except (OverflowError, UnicodeEncodeError):
+        return {_AS_TEXT: json.dumps(data)}
+    return data
+
+
+def restored(stored: Any) -> Any:
+    """Reverse `storable`."""
+    is_text = isinstance(stored, dict) and stored.keys() == {_AS_TEXT}
+    return json.loads(stored[_AS_TEXT]) if is_text else stored
 
 
 @contextmanager

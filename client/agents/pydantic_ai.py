@@ -12,6 +12,7 @@ import uuid
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Literal, TypeVar
 
@@ -26,6 +27,7 @@ try:
     from pydantic_ai.capabilities import AbstractCapability
     from pydantic_ai.models import Model
     from pydantic_ai.toolsets.function import FunctionToolsetTool
+    from pydantic_ai.usage import RunUsage
     from pydantic_core import to_json, to_jsonable_python
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
@@ -39,8 +41,16 @@ T = TypeVar("T")
 
 _UNCHANGED = {"unchanged": True}
 _MAX_ERROR_CHARS = 3_000
-_LISTINGS: ContextVar[dict[str, object]] = ContextVar("timeball_tool_listings")
-"""The latest listing of each toolset in this run of an agent."""
+
+
+@dataclass
+class _AgentRun:
+    usage: RunUsage = field(default_factory=RunUsage)
+    listings: dict[str, object] = field(default_factory=dict)
+    """The latest listing of each toolset."""
+
+
+_AGENT_RUN: ContextVar[_AgentRun] = ContextVar("timeball_agent_run")
 
 
 def _not_storable(error: Exception) -> CheckpointError:
@@ -85,6 +95,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
     ) -> None:
         self._tokens = calls.TokenStream(stream)
         self._on_events = event_stream_handler
+        self._leaves: list[toolsets.AbstractToolset[Any]] = []
         handler = event_stream_handler if stream is None else self._handle_events
         super().__init__(models=models, event_stream_handler=handler, name=name)
 
@@ -92,6 +103,9 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         """Bind a copy to the agent, which needs no name."""
         named = copy.copy(self)
         named.name = self.name or agent.name or "agent"
+        named._leaves = []
+        for toolset in agent.toolsets:
+            toolset.apply(named._leaves.append)
         return super(Durable, named).for_agent(agent)
 
     @property
@@ -101,7 +115,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
 
     def get_durable_operation_backend(self) -> durable_exec.DurableOperationBackend[Any]:
         """Return what turns operations into checkpoints."""
-        return _Checkpoints(self.name, stores_events=self._on_events is not None)
+        return _Checkpoints(self.name, self._leaves, stores_events=self._on_events is not None)
 
     def get_wrapper_toolset(
         self, toolset: toolsets.AbstractToolset[Any]
@@ -135,7 +149,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         """Run the agent in a scope of its own, and decide whether its error is worth a retry."""
         if (run := calls.durable_run()) is None:
             return await handler()
-        outer = _LISTINGS.set({})
+        outer = _AGENT_RUN.set(_AgentRun(ctx.usage))
         try:
             with calls.agent_scope(run, self.name) as is_repeat, durable_exec.replay_scope():
                 await calls.check_prompt(run, _text_of(ctx.prompt), is_repeat)
@@ -144,7 +158,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             _mark(error)
             raise
         finally:
-            _LISTINGS.reset(outer)
+            _AGENT_RUN.reset(outer)
 
     async def wrap_tool_validate(
         self, ctx: RunContext[Any], *, call: messages.ToolCallPart, **rest: Any
@@ -226,13 +240,27 @@ def _text_of(prompt: object) -> str:
 class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any]]):
     """Runs each operation as the next checkpoint of its kind in the current scope."""
 
-    def __init__(self, agent_name: str, stores_events: bool) -> None:
+    def __init__(
+        self, agent_name: str, leaves: list[toolsets.AbstractToolset[Any]], stores_events: bool
+    ) -> None:
         config = durable_exec.RoleBasedOperationConfig[Mapping[str, Any]](
-            model={}, event={}, capability={}, tool={}, resolve_tool=_config_of_tool
+            model={}, event={}, capability={}, tool={}, resolve_tool=self._config_of_tool
         )
         super().__init__(agent_name=agent_name, config=config)
         self._prefix = f"{agent_name}__"
         self._stores_events = stores_events
+        self._tools = {x.id: x.tools for x in leaves if isinstance(x, toolsets.FunctionToolset)}
+
+    def _config_of_tool(
+        self, operation: object, tool: object, name: str
+    ) -> Mapping[str, Any] | Literal[False]:
+        """Return False for a tool that is no checkpoint, because it makes durable calls itself."""
+        is_call = isinstance(operation, durable_exec.ToolsetCallToolId)
+        if is_call and isinstance(tool, FunctionToolsetTool):
+            defined = self._tools.get(operation.toolset_id, {}).get(tool.original_name or name)
+            if defined is not None and calls.is_marked(defined.function):
+                return False
+        return {}
 
     async def execute(
         self,
@@ -246,7 +274,7 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
             case durable_exec.ModelRequestId():
                 return await _request(body)
             case durable_exec.ToolsetCallToolId():
-                return await _checkpoint("result", body)
+                return await _tool_result(body)
             case durable_exec.ToolsetValidateToolArgumentsId():
                 return await _checkpoint("arguments", body)
             case durable_exec.ToolsetGetToolsId(toolset_id=toolset):
@@ -260,17 +288,6 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         return await _checkpoint(name.removeprefix(self._prefix), body)
 
 
-def _config_of_tool(
-    _operation: object, tool: object, _name: str
-) -> Mapping[str, Any] | Literal[False]:
-    """Return False for a tool that is no checkpoint, because it makes durable calls itself."""
-    if isinstance(tool, FunctionToolsetTool) and isinstance(tool.toolset, toolsets.FunctionToolset):
-        defined = tool.toolset.tools.get(tool.original_name or tool.tool_def.name)
-        if defined is not None and calls.is_marked(defined.function):
-            return False
-    return {}
-
-
 async def _checkpoint(name: str, body: Callable[[], Awaitable[object]]) -> object:
     """Also tell the instrumentation whether it ran, so that a replay's spans are left out."""
     has_run = False
@@ -278,17 +295,40 @@ async def _checkpoint(name: str, body: Callable[[], Awaitable[object]]) -> objec
     async def call() -> Any:
         nonlocal has_run
         has_run = True
-        return await body()
+        return calls.storable(await body())
 
     try:
-        return await calls.checkpoint(name, call)
+        return calls.restored(await calls.checkpoint(name, call))
     finally:
         durable_exec.record_durable_unit(executed=has_run)
 
 
+async def _tool_result(body: Callable[[], Awaitable[Any]]) -> Any:
+    """An agent inside the tool may add to the run's usage, which a replay must count as well.
+
+    The total is stored and not the increase, because parallel tools add to the same object.
+    """
+    usage, codec = _AGENT_RUN.get(_AgentRun()).usage, durable_exec.JSON_CODEC
+
+    async def call() -> object:
+        requests = usage.requests
+        result = await body()
+        if usage.requests > requests:
+            result["run_usage"] = codec.dump(RunUsage, usage)
+        return result
+
+    stored: Any = await _checkpoint("result", call)
+    if total := stored.pop("run_usage", None):
+        missing = codec.load(RunUsage, total) - usage
+        if missing.requests > 0:
+            missing.tool_calls = max(missing.tool_calls, 0)
+            usage.incr(missing)
+    return stored
+
+
 async def _listing(name: str, body: Callable[[], Awaitable[object]]) -> object:
     """A toolset is listed before each request. Store its schemas only when they have changed."""
-    latest = _LISTINGS.get({})
+    latest = _AGENT_RUN.get(_AgentRun()).listings
 
     async def changes() -> object:
         listing = await body()
@@ -312,13 +352,13 @@ class _OwnToolset(toolsets.WrapperToolset[Any]):
             is_whole = isinstance(result, messages.ToolReturn)
             try:
                 whole = result if is_whole else messages.ToolReturn(result)
-                return [is_whole, codec.dump(messages.ToolReturn, whole)]
+                return {"is_whole": is_whole, "result": codec.dump(messages.ToolReturn, whole)}
             except (TypeError, ValueError) as error:
                 raise _not_storable(error) from error
 
-        stored: Any = await _checkpoint("result", call)
-        returned = codec.load(messages.ToolReturn, stored[1])
-        return returned if stored[0] else returned.return_value
+        stored = await _tool_result(call)
+        returned = codec.load(messages.ToolReturn, stored["result"])
+        return returned if stored["is_whole"] else returned.return_value
 
 
 class _MessageWaiter(durable_exec.ExternalEventWaiter):
@@ -358,7 +398,9 @@ async def _request(body: Callable[[], Awaitable[object]]) -> object:
         try:
             return await body()
         except exceptions.ModelAPIError as error:
-            raise ModelFailed(_name_of(type(error)), _fields_of(error)) from error
+            raise ModelFailed(
+                _name_of(type(error)), _fields_of(error), _partial_of(error)
+            ) from error
 
     try:
         return await _checkpoint("model", call)
@@ -379,11 +421,23 @@ def _fields_of(error: Exception) -> dict[str, Any]:
     return dict(to_jsonable_python(fields, fallback=str))
 
 
-def _rebuilt(name: str, fields: dict[str, Any]) -> Exception:
+def _partial_of(error: exceptions.ModelAPIError) -> dict[str, object]:
+    """A stream that fails after some output is not retried. Keep that fact, but not the output."""
+    parts = [messages.TextPart("…")]
+    return {
+        name: durable_exec.JSON_CODEC.dump(messages.ModelResponse, replace(value, parts=parts))
+        for name, value in error.__getstate__().items()
+        if isinstance(value, messages.ModelResponse)
+    }
+
+
+def _rebuilt(name: str, fields: dict[str, Any], partial: dict[str, object]) -> Exception:
     base = exceptions.ModelAPIError
     kind = next((each for each in _subclasses(base) if _name_of(each) == name), base)
     error = kind.__new__(kind, fields["message"])
     vars(error).update(fields)
+    for attribute, response in partial.items():
+        setattr(error, attribute, durable_exec.JSON_CODEC.load(messages.ModelResponse, response))
     return error
 
 

@@ -24,7 +24,7 @@ from pydantic_ai.capabilities import (
     ModelFallback,
     RetryOnModelErrors,
 )
-from pydantic_ai.exceptions import ModelHTTPError, ModelRateLimitError, RunTimedOut
+from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError, ModelRateLimitError, RunTimedOut
 from pydantic_ai.messages import FunctionToolCallEvent, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -135,6 +135,45 @@ def test_parallel_approvals_suspend_the_job_and_reach_their_own_calls(jobs, mode
     assert jobs.finish() == jobs.text() == model.texts[1]
 
 
+def test_a_plain_task_with_a_plain_tool_suspends(jobs, model, search, effects):
+    @uses_durable_calls
+    def confirm() -> bool:
+        return current_execution().sync.receive("confirmed", bool)
+
+    first = [Call("search", {"query": "a"}), Call("confirm")]
+    model.script += [Say("One.", first), Say("Two.", [Call("approve", {"order": 1})]), Say("Done.")]
+
+    def ask():
+        with asyncio.Runner() as runner:
+            asyncio.set_event_loop(runner.get_loop())
+            return agent_of(model, confirm, approve, search).run_sync("Help me.").output
+
+    assert jobs.start(ask) == "suspended"
+    assert jobs.send("confirmed", True) == "suspended"
+    assert jobs.send("approval 1", False) == "succeeded"
+    assert (model.tool_results(), effects) == (["a 1", "true", "false"], ["a"])
+
+
+def test_the_mark_counts_on_a_method_in_a_renamed_toolset(jobs, model):
+    class Desk:
+        @uses_durable_calls
+        async def wait(self) -> None:
+            await current_execution().sleep("nap", HOUR)
+
+    model.script += [Say("Wait.", [Call("desk_wait")]), Say("Done.")]
+    desk = FunctionToolset([Desk().wait], id="desk").prefixed("desk")
+    assert jobs.run(replayed(agent_of(model, toolsets=[desk]))) == model.texts[1]
+
+
+def test_a_large_integer_and_half_an_emoji_are_stored(jobs, model):
+    def power(exponent: int) -> int:
+        return 2**exponent
+
+    model.script += [Say("Let me see.", [Call("power", {"exponent": 80})]), Say("Large \ud83d")]
+    assert jobs.run(replayed(agent_of(model, power))) == model.texts[1]
+    assert model.tool_results() == [str(2**80)]
+
+
 def test_an_unmarked_tool_that_waits_is_told_of_the_mark(jobs, model):
     async def wait() -> None:
         await current_execution().sleep("nap", HOUR)
@@ -203,6 +242,22 @@ def test_a_usage_limit_counts_replayed_requests_and_is_not_retried(jobs, model):
     assert jobs.send("approval 1", True) == "dead"
     assert [type(error) for error in jobs.cluster.errors] == [UsageLimitExceeded]
     assert len(model.requests) == 2
+
+
+def test_a_replay_counts_the_usage_of_agents_that_ran_inside_parallel_tools(jobs, model):
+    expert, seen = Agent(model_at(model.url)), []
+
+    async def consult(ctx: RunContext) -> str:
+        return (await expert.run("Why?", usage=ctx.usage)).output
+
+    async def ask():
+        usage = (await agent_of(model, consult).run("Help me.")).usage
+        seen.append((usage.requests, usage.tool_calls, usage.input_tokens))
+        await current_execution().sleep("later", HOUR)
+
+    model.script += [Say("I will ask.", [Call("consult")] * 3), *[Say("Because.")] * 4]
+    jobs.run(ask)
+    assert seen == [(5, 3, 50)] * 2
 
 
 def test_a_failed_tool_is_retried_without_the_calls_before_it(jobs, model, search, effects):
@@ -342,6 +397,19 @@ def test_a_task_catches_the_frameworks_error_also_in_a_replay(jobs, model):
 
     jobs.run(ask)
     assert caught == [(True, 429, 7, caught[0][3])] * 2
+    assert len(model.requests) == 1
+
+
+def test_a_replay_does_not_retry_a_broken_response_that_the_task_has_handled(jobs, model):
+    model.script += [Say("This one is cut off.", breaks=True), Say("Never asked for.")]
+    agent = agent_of(model, capabilities=[RetryOnModelErrors()])
+
+    async def ask():
+        with pytest.raises(ModelAPIError):
+            await agent.run("Help me.")
+        await current_execution().sleep("later", HOUR)
+
+    jobs.run(ask)
     assert len(model.requests) == 1
 
 
