@@ -9,6 +9,7 @@ run has shown to be possible:
     late        each message arrives only after its `receive`, which therefore suspends
     sleep       after the last step, so that all of the program is replayed
 
+No message may be lost or repeated, and no time limit may end late.
 Half of the programs write to a stream, which must end with each item of the plain run once.
 
 Hundreds of executions run at once in one cluster, so that its requests are large batches.
@@ -26,6 +27,7 @@ import random
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from contextvars import Context
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -35,6 +37,7 @@ import pytest
 from hypothesis import settings
 
 from support.tasks.replay_programs import (
+    STORED_LIMIT,
     STREAM,
     Interpreter,
     Node,
@@ -52,6 +55,7 @@ PROGRAMS_PER_TEST = 250 if IS_FUZZING else 100
 TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 
 WORLDS_AT_ONCE = 400
+LEASE_S = 10
 RECEIVING = ("receive", "first message")
 CHANGING = ("changing loop", "named loop")
 WORLDS: list[InterruptedWorld] = []
@@ -81,6 +85,12 @@ class InterruptedWorld(World):
         self.visits: Counter[tuple[str, str]] = Counter()
         self.repeatable: set[str] = set()
         self.is_message_due = asyncio.Event()
+        self.sent: set[str] = set()
+        """The messages of others that the cluster has acknowledged."""
+        self.extended: list[Node] = []
+        self._entered_s: dict[str, float] = {}
+        self._expired: set[str] = set()
+        self._crashed_s: float | None = None
         self._begun: dict[str, set[str]] = {}
         """The calls that have begun, each with the enqueues that had ended by then."""
         self._enqueued: set[str] = set()
@@ -123,6 +133,7 @@ class InterruptedWorld(World):
             self.is_message_due.set()
         if self.strikes("crash", place):
             self.repeatable = self._begun.keys() - self._stored
+            self._crashed_s = asyncio.get_running_loop().time()
             current_execution().lose("its worker has died")
             self._root.cancel()
 
@@ -138,6 +149,31 @@ class InterruptedWorld(World):
     async def enqueue(self, effect: str) -> None:
         current_execution().raise_if_lost()
         await mail.aenqueue(self.number, effect)
+
+    async def send(self, effect: str) -> None:
+        (run := current_execution()).raise_if_lost()
+        await run.client.send_message(run.execution_id, "echo", effect)
+
+    async def send_late(self, run) -> None:
+        if "late" not in self.sent:
+            await asyncio.sleep(0.01)
+            sending = run.client.send_message(run.execution_id, "late", "late", message_id="late")
+            await asyncio.create_task(sending, context=Context())
+            self.sent.add("late")
+
+    def entered(self, limit: Node) -> None:
+        self._entered_s.setdefault(limit.name, asyncio.get_running_loop().time())
+
+    def expired(self, limit: Node) -> None:
+        if limit.name in self._expired:
+            return
+        self._expired.add(limit.name)
+        ends_s = self._entered_s[limit.name] + limit.seconds
+        if self._crashed_s is not None:  # the limits of libraries are stored only with a wait
+            stopped_s = self._crashed_s if limit.kind == STORED_LIMIT else ends_s
+            ends_s = max(ends_s, max(stopped_s, self._crashed_s) + LEASE_S + 1)
+        if asyncio.get_running_loop().time() > ends_s + 1:
+            self.extended.append(limit)
 
 
 @task
@@ -167,7 +203,25 @@ def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
     return [] if order(items) == order(expected) else [f"its reader got {items}, not {expected}"]
 
 
-def problems_of(world: InterruptedWorld, execution, items: list[str]) -> list[str]:
+def problems_of_limits(world: InterruptedWorld, warnings: str) -> list[str]:
+    """Only a library's limit may start over, after a crash or a handover, and with a warning."""
+    is_warned = "starts over" in warnings
+    late = [each for each in world.extended if each.kind == STORED_LIMIT or not is_warned]
+    problems = [f"{each.name} has ended late" for each in late]
+    may_warn = world.fault is not None and world.fault.kind in ("crash", "handover")
+    if "did not find" in warnings or (is_warned and not may_warn):
+        problems.append(f"it warns without a reason: {warnings}")
+    return problems
+
+
+def problems_of_messages(world: InterruptedWorld, seen: dict, unread: list) -> list[str]:
+    """Each message was either received once or is unread."""
+    received = [each for each in seen.values() if each in world.sent]
+    found = sorted(received + [each.value for each in unread if each.name != "echo"])
+    return [] if found == sorted(world.sent) else [f"of {world.sent}, it accounts for {found}"]
+
+
+def problems_of(world: InterruptedWorld, execution, items: list[str], unread: list) -> list[str]:
     nodes, expected = list(world.program.walk()), world.expected
     if execution.state not in ENDED:
         return ["it hangs"]
@@ -182,7 +236,8 @@ def problems_of(world: InterruptedWorld, execution, items: list[str]) -> list[st
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
     problems += problems_of_items(world, items)
-    effects = Counter(world.effects)
+    problems += problems_of_limits(world, warnings) + problems_of_messages(world, seen, unread)
+    effects = world.effects + Counter(each.value for each in unread if each.name == "echo")
     for effect in world.repeatable:
         effects[effect] -= effects[effect] == 2
     if +effects != +expected._world.effects:
@@ -196,20 +251,23 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
     """Run an execution in each world. Return the first problem of each seed."""
     client, late = cluster.client(), []
 
-    async def send(job, name: str, world: InterruptedWorld | None = None) -> None:
-        if world is not None:
+    async def send(job, name: str, world: InterruptedWorld, is_late: bool) -> None:
+        if is_late:
             await world.is_message_due.wait()
             await asyncio.sleep(1)
         await job.send_message(f"sent {name}", f"sent {name}")
+        world.sent.add(f"sent {name}")
 
     jobs = await asyncio.gather(*(interpret.submit(client, world.number) for world in worlds))
     for world, job in zip(worlds, jobs, strict=True):
         for name in world.messages:
             if world.fault == Fault("late", name):
-                late.append(asyncio.create_task(send(job, name, world)))
+                late.append(asyncio.create_task(send(job, name, world, is_late=True)))
             else:
-                await send(job, name)
-    async with Worker(client, tasks=[interpret, mail, child], concurrency=1_000, lease_ms=10_000):
+                await send(job, name, world, is_late=False)
+    async with Worker(
+        client, tasks=[interpret, mail, child], concurrency=1_000, lease_ms=1_000 * LEASE_S
+    ):
         await cluster.advance(hours=2)
     for each in late:
         each.cancel()
@@ -217,7 +275,8 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
     for world, job in zip(worlds, jobs, strict=True):
         execution = await client.execution(job.execution_id)
         items = [x async for x in job.stream(STREAM, follow=False)] if execution.streams else []
-        if problems := problems_of(world, execution, items):
+        unread = [each async for each in client.unread_messages(job.execution_id)]
+        if problems := problems_of(world, execution, items, unread):
             text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
             found.setdefault(world.seed, text)
     return found

@@ -339,9 +339,20 @@ def _render_write(
         return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
     form = call.request.response_format
     checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms)
-    return messages.CheckpointResult(
+    result = messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )
+    return _with_cancellation(result, call.services.state.leased.get(item.token))
+
+
+def _with_cancellation(
+    result: messages.CheckpointResult, execution: Execution | None
+) -> messages.CheckpointResult:
+    """A heartbeat would tell the worker only after its next step has begun."""
+    if execution is None or not execution.cancel_requested or execution.cleans_up:
+        return result
+    cleans_up = execution.table is not None and execution.table.cleanup is not None
+    return replace(result, suspend=True, cancel_requested=True, cleans_up=cleans_up)
 
 
 def _queue_of(call: ApiCall, item: messages.CheckpointWrite) -> str:

@@ -30,7 +30,7 @@ NEVER = timedelta(days=30)
 ITEMS = ("ann", "bob", "eve")
 STREAM = "items"
 
-_QUICK = ["checkpoint"] * 3 + ["enqueue"] * 2
+_QUICK = ["checkpoint"] * 3 + ["enqueue", "send"] * 2
 _QUICK += ["stay", "sleep", "receive", "timed receive", "call", "failing call", "first", "error"]
 _QUICK += ["first message", "first child"]
 _ENDLESS = ["endless sleep", "endless receive", "endless call", "endless first"]
@@ -38,6 +38,10 @@ _JOINS = ["sequence"] * 6 + ["finally", "gather"] * 2
 _JOINS += ["group", "anyio group", "wrapped group", "wrapped anyio group"]
 _WRAPPERS = ["shield", "anyio shield", "task"]
 _LIMITS = {each.__name__: each for each in LIMITS}
+STORED_LIMIT = "stored limit"
+_LIMIT_KINDS = [*_LIMITS, *[STORED_LIMIT] * 4]
+_LATE = "late in "
+"""Starts the kind of a receive whose message comes just after its limit has expired."""
 _ANYIO = ["anyio group", "wrapped anyio group", "cancelling sibling"]
 _ANYIO += ["move_on_after", "wrapped_fail_after"]
 _ASYNCIO = ["raising gather", "group", "wrapped group", "wait_for", "failing sibling"]
@@ -85,7 +89,7 @@ def random_program(seed: int) -> Node:
         if (
             free := [each for each in LIMITS_S if each not in limits]
         ) and rng.random() < limit_chance:
-            kind, seconds = rng.choice([*_LIMITS, *_RIVALS]), rng.choice(free)
+            kind, seconds = rng.choice([*_LIMIT_KINDS, *_RIVALS]), rng.choice(free)
             return node(kind, build(size, [*around, (kind, seconds)]), seconds=seconds)
         if size == 1:
             return leaf(limits)
@@ -98,7 +102,15 @@ def random_program(seed: int) -> Node:
         kind = "sequence" if kind == "finally" else kind
         return node(kind, build(left, inner), build(size - left, inner))
 
-    return build(steps, [])
+    program = build(steps, [])
+    if rng.random() > 0.2:
+        return program
+    late = node(_LATE + rng.choice(_LIMIT_KINDS), seconds=LIMITS_S[0])
+    if rng.random() < 0.3 or any(each.kind == "shield" for each in program.walk()):
+        return node("sequence", late, program, node("collect"))  # a shield may outlive its limit
+    if rng.random() < 0.5:
+        return node("restart", node("sequence", program, late), node("collect"))
+    return node("restart", program, build(1, []))
 
 
 def _is_cancelled_repeatedly(around: list[str]) -> bool:
@@ -142,12 +154,37 @@ class World:
     def ended(self, effect: str, is_durable: bool) -> None:
         """That call has returned."""
 
+    def entered(self, limit: Node) -> None:
+        """The block of a time limit begins."""
+
+    def expired(self, limit: Node) -> None:
+        """That block has ended with a timeout."""
+
     async def enqueue(self, effect: str) -> None:
         self.effects[effect] += 1
+
+    async def send(self, effect: str) -> None:
+        """The task sends a message."""
+        self.effects[effect] += 1
+
+    async def send_late(self, run) -> None:
+        """Somebody else sends the message "late"."""
+        run.has_late = True
 
 
 class PlainRun:
     """What the durable calls mean, for a run that nothing interrupts."""
+
+    has_late = False
+
+    def timeout(self, _name, duration):
+        return asyncio.timeout(duration.total_seconds())
+
+    def restart(self, _value):
+        """The interpreter simply goes on."""
+
+    def restart_value(self, _type, default):
+        return default
 
     async def checkpoint(self, _name, function, *args):
         await asyncio.sleep(0)
@@ -157,7 +194,7 @@ class PlainRun:
         await asyncio.sleep(duration.total_seconds())
 
     async def receive(self, name, timeout_ms=NEVER):
-        if name.startswith("sent"):
+        if name.startswith("sent") or (name == "late" and self.has_late):
             await asyncio.sleep(0)
             return name
         await self.sleep(name, timeout_ms)
@@ -188,12 +225,24 @@ class Interpreter:
 
     def __init__(self, run, world: World) -> None:
         self._run, self._world = run, world
-        self.seen: dict[str, object] = {}
+        self.seen: dict[str, object] = run.restart_value(dict, {})
         self.items: list[str] = []
         """What the task has written, and the calls that have returned."""
 
     async def perform(self, node: Node) -> None:
-        if node.kind in _LIMITS or node.kind in _RIVALS:
+        if node.kind == "restart":
+            if node.name not in self.seen:
+                await self.perform(node.parts[0])
+                self.seen[node.name] = True
+                self._world.point(node.name)
+                self._run.restart(self.seen)
+            await self.perform(node.parts[1])
+        elif node.kind.startswith(_LATE):
+            limit = node._replace(kind=node.kind.removeprefix(_LATE))
+            self.seen[node.name] = await self._expires(limit, lambda: self._run.receive("late"))
+            await self._world.send_late(self._run)
+            self._world.point(f"after {node.name}")
+        elif node.kind in _LIMIT_KINDS or node.kind in _RIVALS:
             self.seen[node.name] = is_over = await self._limited(node)
             self._world.point(f"after {node.name}")
             await self._checkpoint(f"{node.name} {'undo' if is_over else 'confirm'}")
@@ -205,7 +254,7 @@ class Interpreter:
             self.items.append(f"{node.name} begins")
             self._world.began(node.name)
             self.seen[node.name] = await self._step(node.kind, node.name)
-            self._world.ended(node.name, is_durable=node.kind != "enqueue")
+            self._world.ended(node.name, is_durable=node.kind not in ("enqueue", "send"))
             self._write(f"{node.name} ends")
             self.items.append(f"{node.name} ends")
 
@@ -247,10 +296,23 @@ class Interpreter:
             finally:
                 await parts[1]()
 
+    async def _expires(self, node: Node, body) -> bool:
+        async def stored_limit(seconds, body):
+            async with self._run.timeout(node.name, timedelta(seconds=seconds)):
+                await body()
+
+        async def block():
+            self._world.entered(node)
+            await body()
+
+        if is_over := await expires(_LIMITS.get(node.kind, stored_limit), node.seconds, block):
+            self._world.expired(node)
+        return is_over
+
     async def _limited(self, node: Node) -> bool:
         body, has_ended = partial(self.perform, node.parts[0]), False
-        if node.kind in _LIMITS:
-            return await expires(_LIMITS[node.kind], node.seconds, body)
+        if node.kind in _LIMIT_KINDS:
+            return await self._expires(node, body)
 
         async def watched():
             nonlocal has_ended
@@ -281,6 +343,10 @@ class Interpreter:
                 return await self._checkpoint(name, is_endless=kind != "checkpoint")
             case "enqueue":
                 return await self._world.enqueue(name)
+            case "send":
+                return await self._world.send(name)
+            case "collect":
+                return await run.receive("late")
             case "stay" | "sleep" | "endless sleep":
                 return await run.sleep(name, {"stay": second, "sleep": 4 * second}.get(kind, NEVER))
             case "receive" | "endless receive":
