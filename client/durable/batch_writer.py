@@ -37,7 +37,7 @@ class _Write(NamedTuple):
 class CheckpointWriter:
     """The checkpoint writes of one worker. `denied` gets the rejection of the API key.
 
-    `is_held` and `lose` take the token of a lease.
+    `is_held`, `lose` and `cancel` take the token of a lease.
     """
 
     def __init__(
@@ -46,10 +46,12 @@ class CheckpointWriter:
         denied: Callable[[Exception], None],
         is_held: Callable[[int], bool],
         lose: Callable[[int, str], None],
+        cancel: Callable[[int, bool], None],
     ) -> None:
         self._client = client
         self._is_held = is_held
         self._lose_lease = lose
+        self._cancel = cancel
         self._denied = denied
         self._loop = asyncio.get_running_loop()
         self._queued: list[_Write] = []
@@ -127,6 +129,8 @@ class CheckpointWriter:
     def _settle(self, batch: Sequence[_Write], results: list[CheckpointResult]) -> None:
         refused, why = [], ""
         for write, result in zip(batch, results, strict=True):
+            if result.cancel_requested:
+                self._cancel(write.item.token, result.cleans_up)
             if result.verdict in ("stale", "finished", "unknown"):
                 lost = f"a checkpoint's write returned {result.verdict!r}"
                 self._lose(write, result.problem.detail if result.problem else lost)

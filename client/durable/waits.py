@@ -133,7 +133,7 @@ class Waits:
 
     async def drain(self) -> None:
         """Wait until no call is in flight."""
-        while self._in_flight and not self._context.is_interrupted:
+        while self._in_flight and (not self._context.is_interrupted or self._context.may_finish):
             self._drained = asyncio.get_running_loop().create_future()
             await self._drained
 

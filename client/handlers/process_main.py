@@ -86,6 +86,7 @@ class Interrupt(NamedTuple):
     token: int
     lost: str
     cancelled: bool
+    may_finish: bool = False
 
 
 class Update(NamedTuple):
@@ -285,7 +286,7 @@ class _Child:
             self._send(Update(context.token, _set_stack, (stack_of(context),)))
             context.lose(message.lost)
         elif message.cancelled:
-            context.cancel()
+            context.cancel(message.may_finish)
         else:
             context.stop()
 

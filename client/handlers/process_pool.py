@@ -115,6 +115,9 @@ def _shadowed_modules() -> list[str]:
     return sorted(names - {"__main__"})
 
 
+_FINISH_POLL_S = 0.25
+
+
 class ProcessDied(Exception):
     """The process of a handler ended before the handler did: the attempt fails."""
 
@@ -284,10 +287,18 @@ class _Process:
     def _interrupt(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
         lost = str(context.error) if context.error is not None else ""
         with self._lock, contextlib.suppress(OSError):
-            self._pipe.send(Interrupt(context.token, lost, bool(context.cancelled)))
+            self._pipe.send(
+                Interrupt(context.token, lost, bool(context.cancelled), context.may_finish)
+            )
             if lost and not self._killed:  # the next attempt may begin before the grace is over
                 process_tree.terminate_descendants(self._pid)
-        post(loop, loop.call_later, END_GRACE_MS / 1_000, self.kill)
+        post(loop, self._kill_later, context, loop)
+
+    def _kill_later(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
+        if context.may_finish and not self._killed:
+            loop.call_later(_FINISH_POLL_S, self._kill_later, context, loop)
+        else:
+            loop.call_later(END_GRACE_MS / 1_000, self.kill)
 
     def _describe_exit(self) -> str:
         self._process.join(1)

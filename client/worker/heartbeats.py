@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
-from timeball.client.messages import Beat, Heartbeat, Hold, Instruction
+from timeball.client.messages import Beat, Heartbeat, Hold, Instruction, Suspension
 from timeball.client.older_servers import NewerField, lacks_route
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.scopes import clock_of
@@ -100,8 +100,27 @@ class LeaseKeeper:
             self.lose(lease, why)
 
     def is_held(self, token: int) -> bool:
-        """Whether the lease with this token is kept, and its handler has not been interrupted."""
-        return (lease := self.leases.get(token)) is not None and not lease.context.is_interrupted
+        """Whether the lease with this token is kept, and its handler may still store its work."""
+        lease = self.leases.get(token)
+        return lease is not None and (not lease.context.is_interrupted or lease.context.may_finish)
+
+    def cancel_token(self, token: int, cleans_up: bool) -> None:
+        """Interrupt the handler of a cancelled job.
+
+        With `cleans_up`, it may store the checkpoints whose functions cannot be stopped. That ends
+        with the next call without it, and only then does the time until it is stuck begin.
+        """
+        if (lease := self.leases.get(token)) is None:
+            return
+        context = lease.context
+        if not cleans_up and (context.may_finish or not context.cancelled):
+            context.cancel()
+            self._interrupt(lease)
+        elif cleans_up and not context.is_interrupted:
+            context.cancel(may_finish=True)
+            if lease.cancellable and context.durable is not None:
+                context.durable.suspend(Suspension(context.execution_id, token, delay_ms=0))
+            post(self._loop, self._interrupted, lease)
 
     def beat_by(self, lease: Lease, at_ms: int) -> None:
         """Send the next heartbeat of a lease no later than `at_ms`, and recheck its deadline."""
@@ -268,9 +287,8 @@ class LeaseKeeper:
             self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
-        if response.verdict == "cancel_requested" and not lease.context.cancelled:
-            lease.context.cancel()
-            self._interrupt(lease)
+        if response.verdict == "cancel_requested" or response.cleans_up:
+            self.cancel_token(lease.delivery.token, response.cleans_up)
         elif response.wanted:
             post(self._loop, self._wanted, lease)
 

@@ -80,7 +80,9 @@ class Session:
             hold_timeouts=options.hold_timeouts,
         )
         self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
-        self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
+        self._checkpoints = CheckpointWriter(
+            client, self._fail, keeper.is_held, keeper.lose_token, keeper.cancel_token
+        )
         self._store = StoreWatch(client, _store_users(queues, declarer), self._fail)
         transfers = Transfers(client, keeper, self._store)
         write = partial(transfers.write_checkpoint, self._checkpoints.write)

@@ -1,0 +1,38 @@
+"""Cancelling durable tasks whose functions run in real threads and processes."""
+
+from contextlib import suppress
+
+import pytest
+
+from support.tasks import cancelled
+from timeball.client import Client, TaskFailed, Worker
+
+pytestmark = pytest.mark.slow
+
+
+async def effects_of(cluster, log, parent, *args):
+    log.touch()
+    async with Client(cluster.urls) as client, Worker(client, tasks=[parent]):
+        job = await parent.submit(client, str(log), *args)
+        with suppress(TaskFailed):
+            await job.result(wait_ms=cancelled.MINUTE)
+        assert (await client.execution(job.execution_id)).state == "cancelled"
+    return log.read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    ("place", "stops"),
+    [("loop", False), ("loop", True), ("thread", False), ("thread", True), ("process", False)],
+)
+async def test_a_plain_function_is_notified_at_once_and_its_value_reaches_the_cleanup(
+    shared_cluster, tmp_path, place, stops
+):
+    parent = getattr(cancelled, f"render_in_{place}")
+    effects = await effects_of(shared_cluster, tmp_path / "log", parent, stops)
+    assert effects == ["destroy unknown" if stops else "destroy m1"]
+
+
+@pytest.mark.parametrize("place", ["thread", "process"])
+async def test_a_plain_task_begins_no_step_after_its_cancel(shared_cluster, tmp_path, place):
+    parent = getattr(cancelled, f"ship_in_{place}")
+    assert await effects_of(shared_cluster, tmp_path / "log", parent) == []
