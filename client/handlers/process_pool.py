@@ -82,6 +82,9 @@ else:
         _Popen = staticmethod(_Popen)
 
 
+_FINISH_POLL_S = 0.25
+
+
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
 
@@ -113,9 +116,6 @@ def _shadowed_modules() -> list[str]:
                 if origin and not os.path.abspath(origin).startswith(os.path.join(directory, name)):
                     names.add(name)
     return sorted(names - {"__main__"})
-
-
-_FINISH_POLL_S = 0.25
 
 
 class ProcessDied(Exception):

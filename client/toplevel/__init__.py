@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from timeball.client import (
         App,
-        BlockTimeout,
         ChildFailed,
         Cron,
         Debounce,
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "App",
-    "BlockTimeout",
     "ChildFailed",
     "Cron",
     "Debounce",

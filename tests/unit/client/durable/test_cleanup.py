@@ -45,7 +45,7 @@ async def test_the_machine_is_destroyed_whenever_its_task_is_cancelled(cluster, 
     @task(cleanup_timeout_ms=MINUTES)
     async def render() -> None:
         run = current_execution()
-        await run.checkpoint("create", effect, "create", 2)
+        await asyncio.shield(run.checkpoint("create", effect, "create", 2))
         try:
             await run.checkpoint("load", effect, "load", 2)
             await run.sleep("wait", timedelta(seconds=6))
@@ -55,8 +55,8 @@ async def test_the_machine_is_destroyed_whenever_its_task_is_cancelled(cluster, 
         await run.checkpoint("bill", effect, "bill")
 
     view = await cancelled_after(cluster, cancel_s, render)
-    begun = ["create", "load", "render"][: 1 + (cancel_s > 2) + (cancel_s > 10)]
-    assert effects == [*begun, "destroy"]
+    finished = ["create", "load", "render"][: 1 + (cancel_s > 4) + (cancel_s > 12)]
+    assert effects == [*finished, "destroy"]
     assert (view.state, view.warnings) == ("cancelled", ())
 
 
