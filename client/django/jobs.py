@@ -96,7 +96,7 @@ def _not_before(earlier: datetime | None, moment: datetime | None) -> datetime |
 
 def new_result(task: DjangoTask, call: DjangoCall, execution_id: str, queue: str) -> TaskResult:
     """Return the result of a call that has not been attempted. `task` may have other options."""
-    result = base.TaskResult(
+    result: TaskResult = base.TaskResult(
         task=dataclasses.replace(
             task,
             backend=call.backend,

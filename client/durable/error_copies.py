@@ -24,6 +24,7 @@ import msgspec
 from timeball.client.aliases import current_name
 from timeball.client.durable.checkpoint_values import decode_value, encode_value
 from timeball.client.sensitive import Masker
+from timeball.client.values import surrogates
 from timeball.client.values.value_types import ANY
 
 Fail = Callable[[str], NoReturn]
@@ -117,7 +118,7 @@ class Copier:
                 if len(text := str(value)) > _MAX_SHOWN or self._masked(text) != text:
                     text = None
             truth = bool(value)
-        shown, text = (x and x.encode(errors="replace").decode() for x in (shown, text))
+        shown, text = surrogates.replaced([shown, text])
         others = sorted(_state_of(value).keys() - attributes.keys())[:_MAX_PARTS]
         return ["object", _name_of(type(value)), attributes, others, shown, text, truth]
 
@@ -201,7 +202,7 @@ class StandIn:
     def __class__(self) -> type:
         """For `isinstance`. A built-in class would promise operations that this lacks."""
         is_usable = isinstance(self._class, type) and self._class.__module__ != "builtins"
-        return self._class if is_usable else StandIn  # type: ignore[no-any-return]
+        return self._class if is_usable else StandIn
 
     def __getattr__(self, name: str) -> Any:
         if name[0] != "_" and (name in self._others or hasattr(self._class, name)):
@@ -258,7 +259,7 @@ def _rebuilt_attributes(attributes: dict[str, Any], place: str, fail: Fail) -> d
 def new_error(kind: type, args: list[Any]) -> Exception:
     """Return an exception with these arguments, without calling its own constructor."""
     base = builtin_base(kind)
-    error: Exception = base.__new__(kind, *args)  # type: ignore[arg-type]
+    error: Exception = base.__new__(kind, *args)
     base.__init__(error, *args)
     return error
 
@@ -298,6 +299,7 @@ def error_class(names: list[list[str]]) -> type:
 
 
 def _subclasses(kind: type) -> Iterator[type]:
-    for each in type.__subclasses__(kind):
+    children: list[type] = type.__subclasses__(kind)
+    for each in children:
         yield each
         yield from _subclasses(each)

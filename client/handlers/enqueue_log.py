@@ -35,7 +35,10 @@ _MAX_RESULT_BYTES = 512 * 1024
 _ITEMS_PER_VALUE = 200
 _EXACT, _OTHER = "$exact", "$result"
 """The keys that a stored result has for its exact hash, and for itself if it is no struct."""
-_CALLED = {"create": "enqueue", "create_workflow": "a workflow's enqueue"}
+_CALLED = {
+    **dict.fromkeys(("create", "create_many", "create_workflow"), "enqueue"),
+    "_cancel_by_handle": "cancel",
+}
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 
 
@@ -82,6 +85,12 @@ class Enqueues:
         self.has_transactional |= is_transactional
         if is_transactional or (self.is_incomplete and not self._stored):
             return await send(args, kwargs)
+        if (context := EXECUTION.get()).suspending and not UNCHECKED.get():
+            context.warn(
+                f"the task has called {_CALLED.get(method, method)} while it was suspending, as in "
+                "a `finally` block, which happens at each suspension. Make the call in a "
+                "checkpoint, or inside `with run.unchecked():` if that is intended"
+            )
         self.in_flight += 1
         try:
             if method == "create_many" and len(args) + len(kwargs) == 1:

@@ -6,7 +6,7 @@ import base64
 import copy
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -335,7 +335,7 @@ def _compare(
         return
     if isinstance(sent, date):
         kind = standard_class(kind)
-    if kind is not type(decoded) and choices.get(kind.__name__) is kind:
+    if kind is not type(decoded) and choices.get(kind.__name__) == kind:
         with suppress(ValueError, TypeError):
             decoded = _retyped(decoded, _CHOICE + kind.__name__, choices)
             hints.append([_CHOICE + kind.__name__, *path])
@@ -469,9 +469,11 @@ def _is_same(sent: Any, decoded: Any) -> bool:
     return have_equal_parts(sent, decoded)
 
 
-@functools.lru_cache(maxsize=1_024)
-def _field_names(kind: Any) -> Sequence[str] | None:
+def _names_of_fields(kind: Any) -> Sequence[str] | None:
     return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
+
+
+_field_names: Callable[[Any], Sequence[str] | None] = functools.lru_cache(1_024)(_names_of_fields)
 
 
 def have_equal_parts(sent: Any, decoded: Any) -> bool:

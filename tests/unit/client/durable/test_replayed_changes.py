@@ -236,3 +236,16 @@ async def test_an_unchecked_enqueue_may_pass_the_time():
         await execution.result()
         assert not (await execution.view()).warnings
         assert len([job async for job in execution.client.jobs(task="book")]) == 1
+
+
+async def test_a_change_in_a_finally_block_that_a_suspension_runs_is_warned_of():
+    async def body(run):
+        try:
+            await run.sleep("pause", HOUR)
+        finally:
+            await book.aenqueue("a", 1.0)
+
+    async with started(body, book) as execution:
+        await execution.result()
+        [warning] = (await execution.view()).warnings
+    assert "called enqueue while it was suspending" in warning

@@ -399,9 +399,9 @@ def test_a_codec_that_could_not_take_effect_is_refused():
 
 
 def test_a_value_is_encoded_while_another_thread_imports_pydantic(monkeypatch):
-    take = taking(Any)
+    take = taking(date)
     monkeypatch.setitem(sys.modules, "pydantic.main", types.ModuleType("pydantic.main"))
-    assert take.envelope((date(2030, 1, 2),)).args == {"value": ["2030-01-02"]}
+    assert take.envelope(date(2030, 1, 2)).args == {"value": "2030-01-02"}
 
 
 def test_an_application_with_a_codec_imports_neither_numpy_nor_pydantic():
