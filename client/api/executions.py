@@ -114,7 +114,8 @@ class ExecutionCalls(StoreCalls):
                 path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
             )
 
-        return await self._load_result(await self._following(execution_id, poll))
+        view = await self._following(execution_id, poll)
+        return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
     async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
         """Read an execution's path, or that of the execution that the id stands for."""

@@ -6,8 +6,8 @@ import asyncio
 import copy
 import re
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import Any, TypeVar
@@ -44,8 +44,8 @@ Item = TypeVar("Item", bound=messages.Request)
 _MAX_REMEMBERED = 10_000
 _SEARCH_MS = 3_600_000
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
-_PERSISTENT: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
-"""Replaces the client's time limit within `persistently`."""
+_LIMITS: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
+"""Replaces the client's time limit for the store; see `_limited`."""
 
 
 class StoreCalls(BaseClient):
@@ -75,13 +75,13 @@ class StoreCalls(BaseClient):
         if not is_reference(value):
             return value
         if digest := references.target_of(value)[0]:
-            by_ms = self._policy.now_ms() + self.timeout_ms
-            if (store := await self._find_store(by_ms)) is None:
+            limits = self._limits(self._policy.now_ms() + self.timeout_ms)
+            if (store := await self._find_store(limits.by_ms)) is None:
                 raise errors.StoredValueLost(
                     "the value is not lost, but it is in an object store, and this process has "
                     f"none: {HOW_TO_SET}, the same as where the value was written"
                 )
-            access = self._access(store, self._limits(by_ms))
+            access = self._access(store, limits)
             data = await copies.read(access, digest)
             value = await access.compute(partial(msgspec.msgpack.decode, data))
         literal = references.target_of(value)[1] if is_reference(value) else None
@@ -97,11 +97,12 @@ class StoreCalls(BaseClient):
                 values[key] = await self.load(values[key])
         return payload
 
-    async def _load_result(self, view: View) -> View:
+    async def _load_result(self, view: View, by_ms: int | None = None) -> View:
         """Return the view of an execution or a step with its result in place of a reference."""
         if not is_reference(view.result):
             return view
-        result, types = messages.split_result(await self.load(view.result))
+        with _limited(self._limits(by_ms or self._policy.now_ms() + self.timeout_ms)):
+            result, types = messages.split_result(await self.load(view.result))
         return replace(view, result=result, result_types=types)
 
     async def _load_checkpoint(self, got: messages.CheckpointResult) -> messages.CheckpointResult:
@@ -269,7 +270,7 @@ class StoreCalls(BaseClient):
             return None
 
     def _limits(self, by_ms: int | None) -> Limits:
-        return _PERSISTENT.get() or Limits(by_ms)
+        return _LIMITS.get() or Limits(by_ms)
 
     def _access(
         self, store: Store, limits: Limits, health: StoreHealth | None = None
@@ -293,6 +294,17 @@ class StoreCalls(BaseClient):
         return StoreHealth()
 
 
+@contextmanager
+def _limited(limits: Limits) -> Iterator[None]:
+    """Apply limits to the transfers of a block, instead of the client's time limit for each."""
+    token = _LIMITS.set(limits)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector has closed its coroutine
+            _LIMITS.reset(token)
+
+
 def holds_values(item: object) -> bool:
     """Return whether a report or a checkpoint may need `_with_stored`."""
     values = [getattr(item, name, None) for name in _VALUE_FIELDS]
@@ -311,16 +323,13 @@ async def persistently(
     """Repeat a transfer until it succeeds or cannot, however long it takes. See `Limits.check`."""
     failures = 0
     while True:
-        token = _PERSISTENT.set(Limits(check=check))
         try:
-            return await transfer()
+            with _limited(Limits(check=check)):
+                return await transfer()
         except (errors.InvalidRequest, errors.StoredValueLost, *errors.ACCESS_ERRORS):
             raise
         except errors.TimeballError as error:
             client._store_health.warn(error, client._policy.now_ms())
-        finally:
-            with suppress(ValueError):  # it is closed by the garbage collector
-                _PERSISTENT.reset(token)
         await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
         failures += 1
         check(False)

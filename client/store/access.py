@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from timeball.client.errors import Unavailable
+from timeball.client.running import WATCH
 from timeball.client.store.objects import Store
 from timeball.client.transport.flow import Policy
 from timeball.client.transport.scopes import PerProcess
@@ -134,6 +135,8 @@ async def wait_in_thread(attempts: Sequence[Attempt[Any]], limit_ms: int) -> Non
     """Like `wait_in_loop`, but it blocks instead of suspending."""
     futures = [attempt.future for attempt in attempts]
     concurrent.futures.wait(futures, limit_ms / 1_000, concurrent.futures.FIRST_COMPLETED)
+    if (watch := WATCH.get()) is not None:
+        watch.check()
 
 
 class Runner(NamedTuple):

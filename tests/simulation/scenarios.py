@@ -23,8 +23,16 @@ if __name__ == "__main__":
 
 from msgspec.structs import replace
 
-from support.sim import run
-from support.sim.clients import durable, enqueuers, members, reader, tasks, timekeeper
+from support.sim import run, store
+from support.sim.clients import (
+    durable,
+    enqueuers,
+    members,
+    reader,
+    stored_values,
+    tasks,
+    timekeeper,
+)
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.clients.task_programs import filling_program
@@ -178,6 +186,19 @@ UNANSWERED = Scenario(
     patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (1_000,))],
     shared_enqueues=True,
 )
+STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
+STORE = Scenario(
+    3,
+    patches=[
+        (store, "CONDITIONS", ()),
+        (stored_values, "RESTS_S", (28.0,)),
+        (stored_values, "CLEAN_S", 5.0),
+    ],
+    store=True,
+)
+FORGOTTEN_STORE = Scenario(
+    5, patches=STORE._patches, store=True, limits=Limits(keep_finished=0, keep_dead=0)
+)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
 MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
 RACES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, x) for x in "aab"], races=(1,))
@@ -237,6 +258,9 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "outbox-stale-send-is-accepted": (OUTBOX, {"outbox_twice"}),
     "shared-request-is-repeated-under-a-new-id": (ENQUEUES, {"enqueue_twice"}),
     "job-sent-alone-gets-a-new-time-limit": (UNANSWERED, {"deadline"}),
+    "store-call-outlasts-its-deadline": (STALLING_STORE, {"deadline"}),
+    "search-for-references-skips-the-state": (STORE, {"store_missing"}),
+    "sweep-writes-no-notes": (FORGOTTEN_STORE, {"store_left"}),
     "task-goes-to-any-claim": (TASKS, {"task"}),
     "child-released-at-first-parent": (WORKFLOWS, {"step_order"}),
     "children-ignore-added-steps": (WORKFLOWS, {"step_outcome"}),

@@ -32,6 +32,7 @@ FEATURES = {
     "searches": 1,
     "notifications": 1,
     "shared_enqueues": 1,
+    "store": 1,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -42,7 +43,7 @@ _KEPT_BYTES = {"notifications": 200_000, "bulk": 50_000}
 """About the part of a budget that the rules and the finished bulk actions take for good."""
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
-_BROKEN_BY_LEAP |= {"real_worker", "debounce", "bulk", EARLY_PAUSES}
+_BROKEN_BY_LEAP |= {"real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -83,6 +84,8 @@ class Plan(msgspec.Struct, frozen=True):
     bulk: bool = False
     outbox: bool = False
     shared_enqueues: bool = False
+    store: bool = False
+    """Whether real workers use an object store, and clean it up."""
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -150,6 +153,7 @@ def plan(
         bulk="bulk" in on,
         outbox="outbox" in on,
         shared_enqueues="shared_enqueues" in on,
+        store="store" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

@@ -34,6 +34,7 @@ from support.sim.clients.notifications import Subscriber
 from support.sim.clients.outbox import Relays, simulated_relays
 from support.sim.clients.reader import Reader
 from support.sim.clients.real_client import urls_of
+from support.sim.clients.stored_values import StoreWorkload
 from support.sim.clients.tasks import TaskWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
@@ -150,6 +151,7 @@ class Simulation:
         )
         self.durable = DurableWorkload(self._around, plan)
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
+        self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -245,6 +247,8 @@ class Simulation:
         self._submitters += self.durable.start()
         if plan.real_worker:
             self._submitters += self.tasks.start()
+        if plan.store:
+            self._submitters += self.stored.start()
         if plan.notifications:
             self._submitters.append(Subscriber(*self._parts("subscriber")))
         if plan.searches:
@@ -575,5 +579,6 @@ def _run(run: Simulation) -> Outcome:
     workers = run.tasks.patches() if run.plan.real_worker else contextlib.nullcontext()
     host = simulated_host(run.loop, run.plan.seed)
     relays = simulated_relays(run.loop)
-    with host, relays, workers, scaled_writes(run.plan.limits.archive_buffer_bytes):
+    store = run.stored.store.patches()
+    with host, relays, workers, store, scaled_writes(run.plan.limits.archive_buffer_bytes):
         return run.run()

@@ -19,7 +19,10 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
-from timeball.client.api import batching
+from timeball.client.api import batching, stored_values
+from timeball.client.store import access
+from timeball.client.store.sweep import Sweep
+from timeball.cluster.api.endpoints import store as store_endpoints
 from timeball.cluster.archive.feed import Feed
 from timeball.cluster.background import notifier
 from timeball.cluster.derived import DerivedViews
@@ -239,6 +242,26 @@ def _job_sent_alone_gets_a_new_time_limit() -> list[Patch]:
     return [(batching._Batch, "left_ms", lambda _batch, client: client.timeout_ms)]
 
 
+def _store_call_outlasts_its_deadline() -> list[Patch]:
+    """An attempt that has begun is awaited until it ends."""
+
+    async def wait(attempts: Any, _limit_ms: int) -> None:
+        await access.wait_in_loop(attempts, 300_000)
+
+    return [(stored_values, "wait_in_loop", wait)]
+
+
+async def _forget_the_expired(sweep: Any, _found: object) -> None:
+    sweep._expired.clear()
+
+
+def _search_skips_the_state() -> list[Patch]:
+    async def search_state(self: Any) -> int:
+        return self._services.state.applied_index
+
+    return [(store_endpoints._Search, "_search_state", search_state)]
+
+
 UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "acks-before-sync": _acks_before_sync,
     "start-without-sync": _start_without_sync,
@@ -259,6 +282,9 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "deaths-are-reported-again": _deaths_are_reported_again,
     "full-buffer-is-dropped": _full_buffer_is_dropped,
     "shared-request-is-repeated-under-a-new-id": _shared_request_is_repeated_under_a_new_id,
+    "store-call-outlasts-its-deadline": _store_call_outlasts_its_deadline,
+    "search-for-references-skips-the-state": _search_skips_the_state,
+    "sweep-writes-no-notes": lambda: [(Sweep, "apply", _forget_the_expired)],
     "job-sent-alone-gets-a-new-time-limit": _job_sent_alone_gets_a_new_time_limit,
     **DURABLE_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},

@@ -36,6 +36,7 @@ class Witness(Observer):
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
+        self._run.stored.applied(index, entry)
         self._run.history.applied(index, state, applied)
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)

@@ -50,6 +50,7 @@ DEBOUNCED = "debounced"
 RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
+STORED = "stored"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
 SEPARATE = (
@@ -59,6 +60,7 @@ SEPARATE = (
     RELAYED,
     *SHARED_QUEUES,
     DURABLE,
+    STORED,
     NOTIFIED,
     *STEP_QUEUES,
     *TASK_QUEUES,

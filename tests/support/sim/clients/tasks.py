@@ -55,6 +55,7 @@ class TaskWorkload:
     """The real tasks of one simulation, their workers, and the client that submits them."""
 
     name = "tasks"
+    app = programs.app
 
     def __init__(self, around: Environment, plan: Plan, places: Iterable[Place]) -> None:
         self.around = around
@@ -275,7 +276,7 @@ class WorkerHost:
         name = f"{self.name}-{self._lives}"
         self._process = process = Process(self._around.loop, name)
         client = real_client(self._around, self._workload.urls, self.name, process, self._rng)
-        self._worker = Worker(client, tasks=programs.app, name=name, **self._options)
+        self._worker = Worker(client, tasks=self._workload.app, name=name, **self._options)
         process.start(self._work(self._worker))
         self._later(self._rng.expovariate(1 / self._life_s), self._disturb)
 
