@@ -24,6 +24,7 @@ from timeball.cluster.api.writes import Write
 from timeball.cluster.background.notifications import Composer, latest_error
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.state.apply.notification_counts import error_type_of
+from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import feature_levels, notifications, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -89,6 +90,12 @@ async def put_notification_rule(call: ApiCall) -> HandlerResult:
         raise cluster_full(
             f"the cluster has reached its limit of {notifications.MAX_RULES} notification rules:"
             " delete some, or combine their filters"
+        )
+    if status is ChangeStatus.NO_MEMORY:
+        raise cluster_full(
+            f"notification rules may take 1/{RULES_PART} of the memory budget, at "
+            f"{notifications.RULE_BYTES // 1_024} KiB each: delete some, combine their filters, or "
+            "raise the budget"
         )
     if status is ChangeStatus.TAKEN:
         raise conflict_at("name", "a rule for other queues has this name: choose another")

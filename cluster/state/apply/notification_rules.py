@@ -12,8 +12,9 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import limits, notifications, operations
+from timeball.cluster.state.schema import feature_levels, limits, notifications, operations
 from timeball.cluster.state.schema.notifications import NotificationRule, RuleDefinition, Sent
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.store import Store, is_idle
@@ -50,6 +51,8 @@ def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeS
     old = rules.get(definition.name)
     if old is None and len(rules) >= notifications.MAX_RULES:
         return ChangeStatus.FULL
+    if old is None and not _has_room_for_a_rule(store):
+        return ChangeStatus.NO_MEMORY
     if old is None:
         rules[definition.name] = NotificationRule(definition, store.applied_index)
         return ChangeStatus.CREATED
@@ -64,6 +67,12 @@ def put_rule(store: Store, operation: operations.PutNotificationRule) -> ChangeS
         old = _take_back(store, old)
     rules[definition.name] = replace(old, definition=definition, revision=store.applied_index)
     return ChangeStatus.CHANGED
+
+
+def _has_room_for_a_rule(store: Store) -> bool:
+    """Any budget has room for one, so that a cluster can report that it is full."""
+    most = max(1, store.memory.limit // RULES_PART // notifications.RULE_BYTES)
+    return store.level < feature_levels.BOUNDED_REGISTRIES or len(store.notification_rules) < most
 
 
 def _take_back(store: Store, rule: NotificationRule) -> NotificationRule:

@@ -169,4 +169,20 @@ RULES = (
         "pass",
         ["test_a_node_frees_the_values_of_work_that"],
     ),
+    Mutant(
+        "rules-fill-the-budget",
+        "Notification rules take at most their part of the budget.",
+        "cluster/state/apply/notification_rules.py::put_rule",
+        "not _has_room_for_a_rule(store)",
+        "False",
+        ["test_rule_beyond_an_eighth_of_the_budget_is_refused"],
+    ),
+    Mutant(
+        "earlier-rules-keep-jobs-out",
+        "Rules and bulk actions count only up to their parts of a budget that has shrunk.",
+        "cluster/state/store.py::Store._count_part",
+        "min(size, self.memory.limit // part)",
+        "size",
+        ["test_rules_and_actions_from_before_the_budget_shrank_leave_room_for_jobs"],
+    ),
 )
