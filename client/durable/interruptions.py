@@ -148,6 +148,15 @@ class Interruptions:
             others = [name for name in enclosed if name not in self.cancelled]
             self._table.add_value_fact(EXPIRED + timer, others)
 
+    def queue_withdrawals(self, made: Collection[str]) -> None:
+        """Before a restart: give back the messages of the receives that have not returned."""
+        self.queue_facts(None, has_open_errors=False)
+        receives = [x.name for x in list(self._table.stored.values()) if x.kind == "receive"]
+        unmade = [name for name in receives if name not in made and name[0] != "$"]
+        for start in range(0, len(unmade), _NAMES_PER_VALUE):
+            names = unmade[start : start + _NAMES_PER_VALUE]
+            self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
+
     def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
         names = []
@@ -237,13 +246,21 @@ class Interruptions:
             call.name in self.cancelled or self._overtaken[call.name] > 0 for call in calls
         ):
             return True
-        over = [timer.name for timer in timers if self._is_over(timer)]
+        over = [x.name for x in timers if self._is_over(x) or self.ended_after(calls, x.name)]
         return any(not any(self.ended_before(call.name, each) for call in calls) for each in over)
 
     def _is_over(self, timer: Timer) -> bool:
         deadline = self._table.stored.get(DEADLINE + timer.name)
         has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
         return timer.is_live and (has_passed or timer.name in self._expired)
+
+    def ended_after(self, calls: Sequence[DurableCall], timer: str) -> bool:
+        """Whether the cluster has ended a wait after a deadline that seems to lie ahead."""
+        deadline = self._table.stored.get(DEADLINE + timer)
+        if deadline is None or not deadline.remaining_ms:
+            return False
+        ended = (self._table.stored[x.name] for x in calls if self._table.is_settled(x.name))
+        return any(each.kind != "value" and each.end_ms > deadline.end_ms for each in ended)
 
     def ended_before(self, name: str, timer: str) -> bool:
         """A message may have come after the deadline, while no worker had the execution."""

@@ -211,7 +211,7 @@ class DurableRun:
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
-        self._interruptions.queue_facts(None, has_open_errors=False)
+        self._interruptions.queue_withdrawals(self._limits.made)
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 

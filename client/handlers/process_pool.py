@@ -82,11 +82,9 @@ else:
         _Popen = staticmethod(_Popen)
 
 
-_FINISH_POLL_S = 0.25
-
-
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
+_FINISH_POLL_S = 0.25
 
 
 def _command(descriptor: int) -> list[Any]:

@@ -5,19 +5,21 @@ import uuid
 import pytest
 import uvloop
 
-from support.tasks.time_limits import LIMITS, expires
+from support.tasks.time_limits import LIMITS, expires, stored_limit
 from timeball.client import Client, Worker, current_execution, task
 
 
 @pytest.mark.slow
 def test_a_limit_around_a_wait_expires_under_uvloop(shared_cluster):
+    limits = [*LIMITS, stored_limit]
+
     @task(queue=f"deadlines-{uuid.uuid4().hex}")
     async def impatient() -> list[bool]:
         run = current_execution()
-        return [await expires(limit, 0.25, lambda: run.receive("never")) for limit in LIMITS]
+        return [await expires(limit, 0.25, lambda: run.receive("never")) for limit in limits]
 
     async def main():
         async with Client(shared_cluster.urls) as client, Worker(client, tasks=[impatient]):
             return await (await impatient.submit(client)).result(wait_ms=60_000)
 
-    assert uvloop.run(main()) == [True] * len(LIMITS)
+    assert uvloop.run(main()) == [True] * len(limits)

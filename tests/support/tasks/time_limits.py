@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+from datetime import timedelta
 
 import anyio
+
+from timeball.client import current_execution
 
 
 @contextlib.asynccontextmanager
@@ -41,6 +44,12 @@ async def move_on_after(seconds, body):
 
 async def wrapped_fail_after(seconds, body):
     with _wrapped_scope(seconds):
+        await body()
+
+
+async def stored_limit(seconds, body):
+    """Timeball's own, which is not among `LIMITS`."""
+    async with current_execution().timeout("limit", timedelta(seconds=seconds)):
         await body()
 
 

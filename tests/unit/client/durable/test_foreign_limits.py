@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from support.tasks.replays import HOUR, MINUTE, started
-from support.tasks.time_limits import LIMITS, expires
+from support.tasks.time_limits import LIMITS, expires, stored_limit
 from timeball.client import current_execution, task
 
 SECOND = timedelta(seconds=1)
@@ -27,11 +27,6 @@ async def add_up(run, limit, in_first=False):
     if total % 2:
         return total
     run.restart(total)
-
-
-async def stored_limit(seconds, body):
-    async with current_execution().timeout("limit", seconds * SECOND):
-        await body()
 
 
 async def total_with_a_late_message(execution):
@@ -144,3 +139,38 @@ async def test_a_retry_gets_a_new_limit_around_its_checkpoint_without_a_warning(
     async with started(body) as execution:
         await execution.result()
         assert not (await execution.view()).warnings
+
+
+async def test_a_restart_keeps_the_message_of_a_receive_that_its_replay_has_not_reached():
+    async def body(run):
+        if run.restart_value(bool, False):
+            return await run.receive("amount")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(60):
+                await run.checkpoint("start", asyncio.sleep, 0)
+                await asyncio.sleep(0 if execution.elapsed < SECOND else 600)
+                await run.receive("amount")
+        run.restart(True)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=30)
+        await execution.send("amount", 100)
+        assert await execution.result() == 100
+
+
+async def test_a_slow_replay_does_not_extend_a_limit():
+    async def body(run):
+        await asyncio.sleep(0 if execution.elapsed < SECOND else 40)
+
+        async def sign():
+            await run.receive("first")
+            await run.receive("second")
+
+        return await expires(LIMITS[0], 60, sign)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=30)
+        await execution.send("first")
+        await execution.cluster.advance(seconds=35)
+        await execution.send("second")
+        assert await execution.result() is True
