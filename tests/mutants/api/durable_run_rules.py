@@ -258,4 +258,28 @@ RULES = (
         "False",
         ["test_an_async_checkpoint_stops_at_once_and_the_cleanup_runs"],
     ),
+    Mutant(
+        "replay-sends-a-message-again",
+        "A message that a task sends outside a checkpoint is sent once.",
+        "client/handlers/enqueue_log.py::Enqueues._add",
+        "if not request or ",
+        'if method == "send_message" or not request or ',
+        ["test_a_message_before_two_sleeps_is_sent_once"],
+    ),
+    Mutant(
+        "replay-silently-takes-another-enqueue",
+        "An enqueue that differs from the stored one in a date or a float is warned of.",
+        "client/handlers/enqueue_log.py::Enqueues._take",
+        "each.get(_EXACT, hashes.exact) == hashes.exact",
+        "True",
+        ["test_enqueues_that_differ_only_in_a_date_keep_their_jobs_in_another_order"],
+    ),
+    Mutant(
+        "replay-guesses-what-an-error-held",
+        "A replay that reads a part of an error that was not stored fails.",
+        "client/durable/error_copies.py::StandIn.__getattr__",
+        'self._fail(f"{self._place}.{name}")',
+        "pass",
+        ["test_a_replay_that_reads_what_was_not_stored_fails_even_if_it_catches_that"],
+    ),
 )

@@ -235,6 +235,7 @@ async def test_a_type_that_cannot_be_stored_fails_once_before_any_work(call):
         }[call]()
 
     async with started(body, child, retry=Retry(max_attempts=5)) as execution:
-        with pytest.raises(TaskFailed, match=r"'connect'.*(app\.codec|module level)") as failure:
+        with pytest.raises(TaskFailed) as failure:
             await execution.result()
     assert (failure.value.execution.attempts_used, calls) == (1, [])
+    assert failure.match(r"'connect'.*(app\.codec|module level)")
