@@ -159,13 +159,17 @@ def stream(
 
 
 def _format_entry(entry: StreamEntry, as_json: bool, is_mid_line: bool) -> str:
-    value = split_result(entry.value)[0]
+    from timeball.client.values import surrogates
+
+    value, types = split_result(entry.value)
+    hints = () if types is None else types.hints
     if as_json:
         return (
             msgspec.json.encode(StreamEntry(entry.position, value, entry.discard)).decode() + "\n"
         )
     if entry.discard is not None:
         return f"\n[discard: only the first {entry.discard.keep} items count]\n"
-    if isinstance(entry.value, str):  # not bytes or a date, which travel with their type
-        return re.sub(r"[^\n\t]+", lambda part: printable(part[0]), entry.value)
+    # Bytes and dates also travel as strings, with a hint of their type.
+    if isinstance(value, str) and all(str(hint[0]).startswith(surrogates.HINT) for hint in hints):
+        return re.sub(r"[^\n\t]+", lambda part: printable(part[0]), value)
     return ("\n" if is_mid_line else "") + printable(output.compact(value)) + "\n"

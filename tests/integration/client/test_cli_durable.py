@@ -155,6 +155,7 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
         [held] = client.claim(worker="w", queue="cli-stream", wait_ms=20_000).executions
         items = [StreamItem("out", value) for value in ("a\x1b[2J", "\tb\n", {"n": 1})]
         items += [StreamItem("mixed", encode_message(value)) for value in ("text", b"\xff", None)]
+        items += [StreamItem("halves", encode_message(value)) for value in ("a\ud83d", "b")]
         append = StreamAppend(1, items)
         client.write_checkpoints([CheckpointWrite(run, held.token, "$streams", append=append)])
         client.complete([Success(run, held.token)])
@@ -163,6 +164,7 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
     rest = json.loads(cli(*follow, "--after", "2-2", "--json"))
     assert (rest["position"], rest["value"]) == ("3-3", {"n": 1})
     assert cli("execution", "stream", run, "mixed") == 'text\n"/w=="\nnull\n'
+    assert cli("execution", "stream", run, "halves") == "a\ufffdb"
     assert "mixed, length 3" in cli("execution", "get", run, "--consistency", "strong")
     assert cli(*follow, "--after", "now") == ""
     assert json.loads(cli(*follow, "--after", "now", "--json"))["position"] == "3-3-3"
