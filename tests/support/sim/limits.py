@@ -76,7 +76,7 @@ _TIGHT = {
     "keep_dead": (0.8, (0, 1, 3)),
     "keep_dead_bytes": (0.2, (0, 100)),
     "max_pending": (0.4, (1, 10, 40, 40)),
-    "max_state_bytes": (0.8, (1, *(30_000, 60_000, 120_000, 250_000) * 3)),
+    "max_state_bytes": (0.8, (1, *(30_000, 60_000, 120_000, 250_000) * 3, 1_400_000)),
     "queue_share_pct": (0.5, (1, 30, 100, 100)),
     "archive_keep_ms": (0.4, (1_000, 15_000)),
     "archive_max_bytes": (0.4, (1_048_576,)),
@@ -87,8 +87,8 @@ _TIGHT = {
 """For each limit: how often it is tight in the tightest runs, and its values then."""
 
 
-def draw_limits(seed: int, kept_bytes: int) -> Limits:
-    """Return the limits of a seed. `kept_bytes` are added to any budget but the smallest."""
+def draw_limits(seed: int) -> Limits:
+    """Return the limits of a seed."""
     rng = random.Random(f"{seed}/limits")
     share = rng.choice([0.0, 0.3, 0.5, 0.9])
     tight = {
@@ -96,8 +96,6 @@ def draw_limits(seed: int, kept_bytes: int) -> Limits:
         for name, (weight, values) in _TIGHT.items()
         if rng.random() < share * weight
     }
-    if tight.get("max_state_bytes", 0) > 1:
-        tight["max_state_bytes"] += kept_bytes
     quotas = {}
     if rng.random() < share * 0.6:
         for queue in rng.sample(QUOTA_QUEUES, len(QUOTA_QUEUES) // 2):

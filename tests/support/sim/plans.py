@@ -39,8 +39,6 @@ EARLY_PAUSES = "early_pauses"
 """A feature that a run has only on request."""
 _WORK = 350_000
 """The most that a run's length in ms, multiplied by the cost of its features, may be."""
-_KEPT_BYTES = {"notifications": 200_000, "bulk": 50_000}
-"""About the part of a budget that the rules and the finished bulk actions take for good."""
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
@@ -118,7 +116,7 @@ def plan(
         on = on - _BROKEN_BY_LEAP | _NEEDED_BY_LEAP
     leaps = leaps and on >= _NEEDED_BY_LEAP and not on & _BROKEN_BY_LEAP
     if limits is None:
-        limits = draw_limits(seed, sum(size for name, size in _KEPT_BYTES.items() if name in on))
+        limits = draw_limits(seed)
     if limits.max_state_bytes == 1:  # it remembers no request id, which this client relies on
         on.discard("administrator")
     cost = max(1, sum(FEATURES.get(name, 1) for name in on))

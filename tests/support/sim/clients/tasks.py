@@ -32,7 +32,6 @@ from timeball.client.errors import (
 )
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.notifications import RULE_BYTES
 
 STALL_S = 30.0
 """Once faults have ended, some task must get further within this time."""
@@ -231,9 +230,7 @@ class TaskWorkload:
     async def _check_recovery(self) -> None:
         """The room of the ended tasks is free again, unless other clients can fill the limits."""
         limits, loop, state = self.around.limits, self.around.loop, self.checker.state
-        kept_for_good = RULE_BYTES * len(state.notification_rules) + state.bulk_actions.size
-        room = state.memory.new_work_limit - kept_for_good
-        is_small = room < max(80_000, state.memory.retention_limit)  # which retention may keep
+        is_small = state.memory.new_work_limit < 80_000
         if is_small or min(limits.max_pending, limits.queue_share_pct) < 30:
             return
         ends_s = loop.time() + STALL_S
