@@ -92,6 +92,10 @@ async def _perform(name: str, kind: str, amount: int) -> object:
             return await _call(name, amount)
         case "calls":
             return await asyncio.gather(*(_call(f"{name} {n}", amount + n) for n in range(FAN_OUT)))
+        case "race":
+            return await _race(name, amount, is_passive=True)
+        case "idle race":
+            return await _race(name, amount, is_passive=False)
         case "align":  # all that are here go on at the same instant, and so end in one report
             period_s = amount / 1000
             return await asyncio.sleep(period_s - asyncio.get_running_loop().time() % period_s)
@@ -107,6 +111,42 @@ async def _compute(name: str, size: int, fails_once: bool) -> tuple[int, str]:
     if fails_once and runs == 1:
         raise RuntimeError("the first run fails")
     return run.token, value_of(name, size)
+
+
+async def _race(name: str, delay_ms: int, is_passive: bool) -> str | None:
+    """Return what is wrong if a replay sees another order than its checkpoints have stored.
+
+    The worker cannot see through `as_completed`, so only a passive scope lets the run suspend.
+    """
+    run = current_execution()
+
+    async def racer(kind: str) -> str:
+        with run.scope(kind):
+            if kind == "sleep":
+                await run.sleep("wait", delay_ms)
+            elif kind == "message":
+                WORLD.get().request_message(run.execution_id, name, delay_ms)
+                await run.receive(name, str)
+            else:
+                await run.checkpoint("step", _slowly, kind, min(delay_ms, 300))
+        return kind
+
+    with run.scope(name, passive=is_passive):
+        racers = [asyncio.create_task(racer(x)) for x in ("one", "another", "sleep", "message")]
+        try:
+            for place, each in enumerate(asyncio.as_completed(racers)):
+                seen = await each
+                if (stored := await run.checkpoint(f"place {place}", _slowly, seen, 0)) != seen:
+                    return f"{seen} has the place of {stored}"
+        finally:
+            for task in racers:
+                task.cancel()
+    return None
+
+
+async def _slowly(value: str, delay_ms: int) -> str:
+    await asyncio.sleep(delay_ms / 1_000)
+    return value
 
 
 async def _call(name: str, number: int) -> str:
@@ -135,6 +175,7 @@ def mixed_program(rng: random.Random, large_bytes: int) -> list[Step]:
         Step("sleep", rng.choice([1, 200, 1_500, SUSPENDING_MS])),
         Step("receive", rng.choice([0, 300, 2_000])),
         Step("timeout", rng.choice([1, 300, 1_500])),
+        Step(rng.choice(["race", "idle race"]), rng.choice([1, 300, 2_000])),
         Step("call", rng.randrange(CHILD_PROGRAMS)),
         Step("calls", rng.randrange(CHILD_PROGRAMS - FAN_OUT + 1)),
     ]
