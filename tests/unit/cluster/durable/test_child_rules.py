@@ -325,7 +325,8 @@ def test_childs_error_that_is_cut_at_a_full_budget_is_marked():
     driver = DurableDriver()
     parent = driver.submit()
     child = driver.call(parent, "a")
+    hold = driver.lease(child)
     driver.apply(op.SetBudget(Budget(1)))
-    driver.fail(child, error_type="Damaged", message="x" * 500)
+    driver.apply(op.Fail([op.Failure(*hold, "Damaged", "x" * 500, 0, True)]))
     error = parent.table.checkpoints["a"].error
     assert (error.error_type, error.message) == ("Damaged", "x" * 97 + "…")
