@@ -255,12 +255,11 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         self, operation: object, tool: object, name: str
     ) -> Mapping[str, Any] | Literal[False]:
         """Return False for a tool that is no checkpoint, because it makes durable calls itself."""
-        is_call = isinstance(operation, durable_exec.ToolsetCallToolId)
-        if is_call and isinstance(tool, FunctionToolsetTool):
-            defined = self._tools.get(operation.toolset_id, {}).get(tool.original_name or name)
-            if defined is not None and calls.is_marked(defined.function):
-                return False
-        return {}
+        if not isinstance(operation, durable_exec.ToolsetCallToolId):
+            return {}
+        own_name = tool.original_name if isinstance(tool, FunctionToolsetTool) else None
+        defined = self._tools.get(operation.toolset_id, {}).get(own_name or name)
+        return False if defined is not None and calls.is_marked(defined.function) else {}
 
     async def execute(
         self,
