@@ -121,7 +121,7 @@ RULES = (
         "client/durable/table.py::CheckpointTable.write",
         "self.streams.discard_failed()",
         "pass",
-        ["test_the_items_of_a_failed_call_stay_only_if_the_job_dies"],
+        ["test_the_items_of_a_child_whose_result_is_not_used_are_discarded"],
     ),
     Mutant(
         "stream-keeps-a-failed-checkpoint",

@@ -19,30 +19,32 @@ MINUTE = timedelta(minutes=1)
 
 @pytest.mark.parametrize("steps", ["abc vwxyz", "abc v", "abc abxyz", "abc cba", "abc ab", "a b a"])
 async def test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats(steps):
+    runs = []
+
     async def body(run, _):
+        runs.append(None)
         tokens, loop = asyncio.Queue(), asyncio.get_running_loop()
 
         def step(text):
             for token in text:
                 loop.call_soon_threadsafe(tokens.put_nowait, token)
-            asyncio.run_coroutine_threadsafe(tokens.join(), loop).result()
 
-        def library():
-            try:
-                for number, text in enumerate(steps.split()):
-                    run.sync.checkpoint(f"step {number}", step, text)
-                    run.sync.sleep(f"approval {number}", MINUTE)
-            finally:
-                loop.call_soon_threadsafe(tokens.put_nowait, None)
+        def in_thread(name, text):
+            run.sync.checkpoint(name, step, text)
+            loop.call_soon_threadsafe(tokens.put_nowait, None)
 
-        async def relay():
+        async def pause(name):
+            await run.sleep(name, MINUTE)
+
+        for number, text in enumerate(steps.split()):
+            running = asyncio.create_task(asyncio.to_thread(in_thread, f"step {number}", text))
             while token := await tokens.get():
                 write(token)
-                tokens.task_done()
-
-        await asyncio.gather(asyncio.to_thread(library), relay())
+            await running
+            await asyncio.create_task(pause(f"approval {number}"))
 
     assert await follow(body) == list(steps.replace(" ", ""))
+    assert len(runs) > len(steps.split())
 
 
 @pytest.mark.parametrize(

@@ -374,7 +374,8 @@ async def test_the_items_of_an_endless_loop_make_way_for_new_ones(how):
     assert surviving(entries) == [4, LARGE, LARGE]
 
 
-async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_function():
+@pytest.mark.parametrize("level", [12, 13])
+async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_function(level):
     calls = []
 
     async def speak():
@@ -390,6 +391,7 @@ async def test_a_task_fills_its_table_beyond_a_quota_without_repeating_a_functio
         await current_execution().checkpoint("speak", speak)
 
     async with VirtualCluster(tasks=[writer], temporary_store=False) as cluster:
+        set_release(cluster, level)
         await cluster.client().update_queue(writer.queue, max_bytes=50_000)
         await (await writer.submit(cluster.client())).result(wait=10 * MINUTE)
 
