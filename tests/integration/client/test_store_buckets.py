@@ -133,15 +133,17 @@ async def test_a_bucket_at_its_quota_is_emptied(proxy):
     assert (objects_in(proxy.url), unwritten) == ([], {})
 
 
-async def test_a_clean_up_says_what_to_do_about_versions(server):
+async def test_a_clean_up_says_what_to_do_about_versions(server, shared_cluster, monkeypatch):
     keys = {"aws_access_key_id": KEY, "aws_secret_access_key": SECRET, "region_name": "us-east-1"}
     s3 = boto3.client("s3", endpoint_url=f"http://127.0.0.1:{server.port}", **keys)
     s3.create_bucket(Bucket="versions")
     s3.put_bucket_versioning(Bucket="versions", VersioningConfiguration={"Status": "Enabled"})
     s3.close()
-    assert (await sweep(access_to(server.url), 1)).warnings == []
-    [warning] = (await sweep(access_to(server.url.replace("values", "versions")), 1)).warnings
-    assert "expires noncurrent versions" in warning
+    async with Client(shared_cluster.urls) as client:
+        for bucket in ("values", "versions"):
+            monkeypatch.setenv("TIMEBALL_STORE", server.url.replace("values", bucket))
+            result = await client.clean_store()
+            assert ("expires noncurrent versions" in repr(result)) == (bucket == "versions")
 
 
 SIGNED = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}

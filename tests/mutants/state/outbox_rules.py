@@ -127,7 +127,7 @@ RULES = (
         "outbox-half-request-overtakes-the-other",
         "The rows of a request that is split keep their order.",
         f"{SENDER}._send",
-        "if row.queue not in waiting",
+        "if row.queue not in self._held",
         "if row",
         [WAITING_PUT],
     ),

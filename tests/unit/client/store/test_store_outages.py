@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import itertools
 import os
 import shutil
 import sqlite3
@@ -191,9 +192,7 @@ def test_objects_get_the_permissions_of_a_shared_directory(tmp_path, mode):
 async def test_a_clean_up_goes_on_after_an_object_that_it_may_not_delete(store, monkeypatch):
     async with VirtualCluster(temporary_store=False) as cluster:
         client, delete = cluster.client(), Directory.delete
-        for number in range(3):
-            with pytest.raises(InvalidRequest):
-                await client.create(payload=LARGE + str(number), priority=99)
+        await upload_unused(client, 3)
         foreign = objects_in(store.url)[0]
 
         def delete_own(self, key):
@@ -207,3 +206,42 @@ async def test_a_clean_up_goes_on_after_an_object_that_it_may_not_delete(store, 
             result = await client.clean_store()
         assert result.deleted == 2
         assert "Permission denied" in result.warnings[0]
+
+
+async def upload_unused(client, count):
+    for number in range(count):
+        with pytest.raises(InvalidRequest):
+            await client.create(payload=LARGE + str(number), priority=99)
+
+
+async def test_a_clean_up_ends_although_some_requests_fail(store, monkeypatch):
+    numbers = itertools.count()
+
+    def flaky(method):
+        def call(*arguments):
+            if not next(numbers) % 7:
+                raise OSError("503 Service Unavailable")
+            return method(*arguments)
+
+        return call
+
+    async with VirtualCluster(temporary_store=False) as cluster:
+        await upload_unused(client := cluster.client(), 10)
+        for name in ("put", "keys", "delete"):
+            monkeypatch.setattr(Directory, name, flaky(getattr(Directory, name)))
+        for _ in range(2):
+            await cluster.advance(hours=1)
+            result = await client.clean_store()
+        assert result.deleted == 10
+
+
+async def test_a_clean_up_with_a_short_keep_respects_that_of_the_uploader(store, monkeypatch):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        monkeypatch.setenv("TIMEBALL_STORE", f"{store.root}?keep=35s")
+        await upload_unused(client := cluster.client(), 1)
+        monkeypatch.setenv("TIMEBALL_STORE", f"{store.root}?keep=10s")
+        deleted = []
+        for seconds in (36, 12, 24):
+            await cluster.advance(seconds=seconds)
+            deleted.append((await client.clean_store()).deleted)
+        assert deleted == [0, 0, 1]
