@@ -221,9 +221,9 @@ RULES = (
     Mutant(
         "finished-block-expires",
         "A block that has finished in time does not expire in a replay.",
-        "client/durable/time_limits.py::TimeLimits.enter",
-        "_ENDED + key in self.table.stored",
-        "False",
+        "client/durable/time_limits.py::TimeLimit._close",
+        "_ENDED + self._key, self.name, drop=[self.call.name]",
+        '"$unused", self.name',
         ["test_a_block_that_has_finished_never_expires_in_a_replay"],
     ),
     Mutant(

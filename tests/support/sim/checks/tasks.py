@@ -66,9 +66,11 @@ def expected_result(program: list[Step]) -> str:
         name = f"{kind} {position}"
         if kind in ("value", "flaky"):
             outcomes.append(value_of(name, amount))
-        elif kind == "receive":
+        elif kind == "restart":
+            outcomes = [result_of(outcomes), message_of(name)]
+        elif kind in ("receive", "send"):
             outcomes.append(message_of(name))
-        elif kind == "timeout":
+        elif kind in ("timeout", "limit"):
             outcomes.append(TIMED_OUT)
         elif kind == "call":
             outcomes.append(expected_result(child_program(amount)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import NamedTuple
 
@@ -20,10 +21,20 @@ from support.sim.checks.tasks import (
     Step,
     TasksChecker,
     child_program,
+    message_of,
     result_of,
     value_of,
 )
-from timeball.client import App, ChildFailed, NonRetryable, ReceiveTimeout, Retry, current_execution
+from timeball.client import (
+    App,
+    BlockTimeout,
+    ChildFailed,
+    NonRetryable,
+    ReceiveTimeout,
+    Retry,
+    current_execution,
+)
+from timeball.client.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable
 
 SUSPENDING_MS = 3_500
 """A sleep this long never stays in its worker."""
@@ -58,12 +69,54 @@ async def plain(program: list[tuple[str, int]]) -> str:
 
 
 async def _interpret(program: list[tuple[str, int]]) -> str:
-    outcomes = []
-    for position, (kind, amount) in enumerate(program):
-        WORLD.get().checker.reached(current_execution().execution_id, position)
-        _write(f"{kind} {position}")
-        outcomes.append(await _perform(f"{kind} {position}", kind, amount))
+    run, outcomes = current_execution(), []
+    start, earlier, message = run.restart_value(tuple[int, str, str | None], (0, "", None))
+    if start:  # a message that was too late for the last generation is still unread
+        outcomes = [earlier, message or await run.receive(f"restart {start - 1}", str)]
+    for position, (kind, amount) in list(enumerate(program))[start:]:
+        WORLD.get().checker.reached(run.execution_id, position)
+        _write(name := f"{kind} {position}")
+        if kind == "restart":
+            run.restart((position + 1, result_of(outcomes), await _receive_in_time(name, amount)))
+        outcomes.append(await _perform(name, kind, amount))
     return result_of(outcomes)
+
+
+async def _receive_in_time(name: str, limit_ms: int) -> str | None:
+    """The message is sent just as the limit expires."""
+    run = current_execution()
+    with suppress(BlockTimeout):
+        async with run.timeout(name, limit_ms):
+            WORLD.get().request_message(run.execution_id, name, limit_ms)
+            return await run.receive(name, str)
+    return None
+
+
+async def _outlast_limit(name: str, limit_ms: int) -> str:
+    """Two sleeps take longer than the limit, unless it starts over."""
+    run = current_execution()
+    try:
+        async with run.timeout(name, limit_ms):
+            await run.sleep(name, SUSPENDING_MS)
+            await run.sleep(name, SUSPENDING_MS)
+    except BlockTimeout:
+        return TIMED_OUT
+    return "extended"
+
+
+async def _send_to_itself(name: str) -> str:
+    """The id covers a crash before the send is stored, so no second message may come."""
+    run = current_execution()
+    try:
+        async with asyncio.timeout(2):
+            await run.client.send_message(run.execution_id, name, message_of(name), message_id=name)
+    except (TimeoutError, Overloaded, OutcomeUnknown, StorageFull, Unavailable):
+        # A full queue takes only a message that is waited for.
+        WORLD.get().request_message(run.execution_id, name, 0)
+    message = await run.receive(name, str)
+    with suppress(ReceiveTimeout):
+        message += await run.receive(name, str, timeout_ms=1)
+    return message
 
 
 def _write(item: object) -> None:
@@ -88,6 +141,10 @@ async def _perform(name: str, kind: str, amount: int) -> object:
                 return await run.receive(name, str, timeout_ms=amount)
             except ReceiveTimeout:
                 return TIMED_OUT
+        case "limit":
+            return await _outlast_limit(name, amount)
+        case "send":
+            return await _send_to_itself(name)
         case "call":
             return await _call(name, amount)
         case "calls":
@@ -176,6 +233,8 @@ def mixed_program(rng: random.Random, large_bytes: int) -> list[Step]:
         Step("receive", rng.choice([0, 300, 2_000])),
         Step("timeout", rng.choice([1, 300, 1_500])),
         Step(rng.choice(["race", "idle race"]), rng.choice([1, 300, 2_000])),
+        rng.choice([Step("limit", 200), Step("limit", SUSPENDING_MS + 500), Step("send")]),
+        Step("restart", rng.choice([1, 200, 1_500])),
         Step("call", rng.randrange(CHILD_PROGRAMS)),
         Step("calls", rng.randrange(CHILD_PROGRAMS - FAN_OUT + 1)),
     ]
