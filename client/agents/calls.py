@@ -144,6 +144,13 @@ async def check_prompt(run: ExecutionContext, prompt: str, is_repeat: bool) -> N
         await run.checkpoint("prompt", str, asked)  # as a repeated name, it is refused
 
 
+def check_prompt_sync(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
+    """Like `check_prompt`, for a plain function."""
+    asked = digest(prompt)
+    if run.sync.checkpoint("prompt", str, asked) != asked and is_repeat:
+        run.sync.checkpoint("prompt", str, asked)
+
+
 @contextmanager
 def tool_scope(run: ExecutionContext, name: str, call_id: str, arguments: str) -> Iterator[None]:
     """Open the scope of one tool call. Pass the id and the arguments as the model sent them.
