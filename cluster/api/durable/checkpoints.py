@@ -58,12 +58,7 @@ from timeball.cluster.state.schema.durable import (
     WriteStatus,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
-from timeball.cluster.state.schema.streams import (
-    SHARED_STREAMS,
-    Append,
-    Items,
-    Shared,
-)
+from timeball.cluster.state.schema.streams import Append, Items, Shared
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.wire.query import count_fitting
 
@@ -226,7 +221,7 @@ def _parse_append(
 
 def _parse_shared(call: ApiCall, names: dict[str, str]) -> Shared:
     if names:
-        call.services.require_level(SHARED_STREAMS, "sharing a child's streams")
+        call.services.require_level(feature_levels.SHARED_STREAMS, "sharing a child's streams")
     if len(set(names.values())) < len(names):
         raise InvalidRequest.at("streams", "give each of the child's streams a name of its own")
     return tuple(names.items())

@@ -84,3 +84,6 @@ STORE_USES: Final = 13  # the object store of each app's workers
 BOUNDED_REGISTRIES: Final = 13  # notification rules and bulk actions have parts of the budget
 IDLE_LEASES: Final = 13  # a lease whose task only waits counts against no concurrency limit
 MARKED_SUMMARIES: Final = 13  # a child's error that is cut to fit a full table ends with a mark
+
+SHARED_STREAMS: Final = 13  # a parent gets the items of the streams that its call names
+UNINTERRUPTED_STREAMS: Final = 13  # a lack of room for items ends no lease

@@ -35,7 +35,6 @@ from timeball.cluster.state.schema.settings import (
     QueueChange,
     QueueSettings,
 )
-from timeball.cluster.state.schema.streams import SHARED_STREAMS
 from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096
@@ -863,7 +862,7 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
         if any(item.append is not None for item in self.items):
             level = feature_levels.STREAMS
         if any(item.shared for item in self.items):
-            level = SHARED_STREAMS
+            level = feature_levels.SHARED_STREAMS
         return max([level, *(child.required_level() for child in children)])
 
 

@@ -15,9 +15,6 @@ MAX_STREAMS: Final = 100
 MAX_ITEMS: Final = 100_000
 MAX_BYTES: Final = 8 * 1024 * 1024
 """These three limit the streams of one execution together."""
-SHARED_STREAMS: Final = 13
-UNINTERRUPTED_STREAMS: Final = 13
-"""These two are feature levels."""
 SNOOZED: Final = "$streams"
 """In the `drop` of a suspension: the next run writes the items since the last checkpoint again."""
 

@@ -386,7 +386,7 @@ class Recorder:
         if self.machine.level >= feature_levels.IDLE_LEASES and rng.random() < 0.15:
             activity = rng.choice([*durable.Activity, durable.Activity.IDLE])
             return durable.CheckpointWrite(*hold, "$watch", activity=activity)
-        if self.machine.level >= streams.SHARED_STREAMS:
+        if self.machine.level >= feature_levels.SHARED_STREAMS:
             parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
         facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}

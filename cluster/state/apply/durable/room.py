@@ -22,7 +22,6 @@ from timeball.cluster.state.model.sizes import new_job_bytes
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
-from timeball.cluster.state.schema.streams import UNINTERRUPTED_STREAMS
 from timeball.cluster.state.store import Store
 
 AMPLE: Final = 64
@@ -50,7 +49,7 @@ def may_overshoot(store: Store, execution: Execution, size: int) -> bool:
     It can neither suspend nor wait, so its queue may exceed its limit by as much as that leaves
     free for the others. This is no debt, so the margin stays for the checkpoints and results.
     """
-    if store.level < UNINTERRUPTED_STREAMS or not store.memory.fits(size):
+    if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):
         return False
     beyond = size - budget.free_bytes(store, execution.job.queue)
     return beyond <= max(store.memory.free, overdraft.limit_bytes(store) // 2)

@@ -21,17 +21,10 @@ from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.streams import STREAM_BYTES, Stream, Streams, chunk_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.results import Written
-from timeball.cluster.state.schema.streams import (
-    MAX_BYTES,
-    MAX_ITEMS,
-    MAX_STREAMS,
-    SHARED_STREAMS,
-    UNINTERRUPTED_STREAMS,
-    Append,
-    Items,
-)
+from timeball.cluster.state.schema.streams import MAX_BYTES, MAX_ITEMS, MAX_STREAMS, Append, Items
 from timeball.cluster.state.store import Store
 
 _FULL: Final = (
@@ -51,7 +44,7 @@ def append(store: Store, execution: Execution, batch: Append) -> Written:
     _stop_sharing(store, execution, batch.discard)
     was_cut = _discard(store, execution, batch.discard)
     was_cut |= _make_way(store, execution, streams, batch.items)
-    if store.level >= UNINTERRUPTED_STREAMS:
+    if store.level >= feature_levels.UNINTERRUPTED_STREAMS:
         added = _add_if_room(store, execution, streams, batch.items)
         room.note_overshoot(store, execution, streams.size)
     else:
@@ -135,7 +128,7 @@ def discard_unkept(store: Store, execution: Execution) -> int:
 
     def is_of_lease(source: str) -> bool:
         call = table.checkpoints.get(source)
-        return call is None or call.child is None or store.level < SHARED_STREAMS
+        return call is None or call.child is None or store.level < feature_levels.SHARED_STREAMS
 
     streams.is_full, size_before = streams.stays_full, streams.size
     for stream in streams.by_name.values():
@@ -157,7 +150,7 @@ def _changed(store: Store, execution: Execution, freed: int) -> None:
 
 def discard_calls(store: Store, parent: Execution, names: Collection[str]) -> None:
     """Remove the items of children whose calls have failed or were dropped."""
-    is_open = store.level >= SHARED_STREAMS and parent.state not in TERMINAL
+    is_open = store.level >= feature_levels.SHARED_STREAMS and parent.state not in TERMINAL
     if is_open and _discard(store, parent, names):
         _pass_on(store, parent, None)
 
