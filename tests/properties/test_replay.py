@@ -9,6 +9,7 @@ run has shown to be possible:
     late        each message arrives only after its `receive`, which therefore suspends
     sleep       after the last step, so that all of the program is replayed
 
+A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
 Half of the programs write to a stream, which must end with each item of the plain run once.
 
@@ -24,6 +25,7 @@ import gc
 import logging
 import os
 import random
+import re
 import zlib
 from collections import Counter
 from collections.abc import Sequence
@@ -194,6 +196,11 @@ async def interpret(number: int) -> dict[str, object]:
     return interpreter.seen
 
 
+def _named(name: str) -> str:
+    """Return the pattern of a checkpoint in a message. It may be in a scope."""
+    return f"checkpoint '([^']*/)?{name}"
+
+
 def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
     """Concurrent branches may write in any order. A loop that changes takes another path."""
     nodes, expected = list(world.program.walk()), world.expected.items
@@ -205,6 +212,13 @@ def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
 
 def problems_of_limits(world: InterruptedWorld, warnings: str) -> list[str]:
     """Only a library's limit may start over, after a crash or a handover, and with a warning."""
+    kinds = {node.kind for node in world.program.walk()}
+    if kinds.intersection(CHANGING) and "has not reached" in warnings:
+        return []  # the replay has waited for a call that the loop no longer makes
+    # A replay skips these requests, so another branch may make the first call of a block.
+    may_be_renamed = bool(kinds & {"enqueue", "send"}) and "did not find" in warnings
+    if may_be_renamed:
+        return [f"{x.name} has ended late" for x in world.extended if x.kind == STORED_LIMIT]
     is_warned = "starts over" in warnings
     late = [each for each in world.extended if each.kind == STORED_LIMIT or not is_warned]
     problems = [f"{each.name} has ended late" for each in late]
@@ -228,11 +242,11 @@ def problems_of(world: InterruptedWorld, execution, items: list[str], unread: li
     if execution.state != "succeeded":
         failure = execution.attempts[-1]
         changing = [node.name for node in nodes if node.kind == "changing loop"]
-        names_loop = any(f"checkpoint '{name}" in failure.message for name in changing)
+        names_loop = any(re.search(_named(name), failure.message) for name in changing)
         return [] if names_loop else [f"{failure.error_type}: {failure.message}"]
     warnings, seen = " ".join(execution.warnings), execution.result
     if world.wrong_values:  # a loop has only one item left, so its name seems to be used once
-        is_named = all(f"checkpoint '{name}' was stored" in warnings for name in world.wrong_values)
+        is_named = all(re.search(f"{_named(x)}' was stored", warnings) for x in world.wrong_values)
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
     problems += problems_of_items(world, items)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from itertools import count, dropwhile
@@ -36,7 +36,10 @@ _QUICK += ["first message", "first child"]
 _ENDLESS = ["endless sleep", "endless receive", "endless call", "endless first"]
 _JOINS = ["sequence"] * 6 + ["finally", "gather"] * 2
 _JOINS += ["group", "anyio group", "wrapped group", "wrapped anyio group"]
-_WRAPPERS = ["shield", "anyio shield", "task"]
+_JOINS += ["library", "event", "race", "race", "twins"]
+_WRAPPERS = ["shield", "anyio shield", "task", "scope", "passive scope"]
+_RACES = ["wait race", "as_completed race", "decided race"]
+_RACERS = [kind for kind in _QUICK if kind not in ("enqueue", "send")]
 _LIMITS = {each.__name__: each for each in LIMITS}
 STORED_LIMIT = "stored limit"
 _LIMIT_KINDS = [*_LIMITS, *[STORED_LIMIT] * 4]
@@ -44,7 +47,15 @@ _LATE = "late in "
 """Starts the kind of a receive whose message comes just after its limit has expired."""
 _ANYIO = ["anyio group", "wrapped anyio group", "cancelling sibling"]
 _ANYIO += ["move_on_after", "wrapped_fail_after"]
-_ASYNCIO = ["raising gather", "group", "wrapped group", "wait_for", "failing sibling"]
+_ASYNCIO = [
+    "library",
+    "event",
+    "raising gather",
+    "group",
+    "wrapped group",
+    "wait_for",
+    "failing sibling",
+]
 _RIVALS = ["failing sibling", "cancelling sibling"]
 
 
@@ -78,11 +89,24 @@ def random_program(seed: int) -> Node:
             return node(rng.choice(["changing loop", "named loop", "fixed loop"]))
         if not limits or rng.random() < 0.5:
             chosen = node(rng.choice(_QUICK))
+            if limits and chosen.kind == "error":  # only a later call stores it before a crash
+                chosen = node("sequence", chosen, node("checkpoint"))
             return node(rng.choice(_WRAPPERS), chosen) if rng.random() < 0.4 else chosen
         if min(limits) == LIMITS_S[0] and rng.random() < 0.3:
             return node("endless checkpoint")
         chosen = node(rng.choice(_ENDLESS))
         return node(rng.choice(["shield", "task"]), chosen) if rng.random() < 0.3 else chosen
+
+    def racer():
+        """Only durable calls may race."""
+        steps = [node(rng.choice(_RACERS)) for _ in range(rng.choice([1, 1, 2]))]
+        return node("sequence", *steps) if steps[1:] else steps[0]
+
+    def race(size):
+        kind = rng.choice(_RACES)
+        if kind == "decided race":
+            return node(kind, *rng.sample([racer(), node(rng.choice(_ENDLESS))], 2))
+        return node(kind, *(racer() for _ in range(min(size, 3))))
 
     def build(size, around):
         limits = [seconds for _, seconds in around if seconds]
@@ -94,6 +118,10 @@ def random_program(seed: int) -> Node:
         if size == 1:
             return leaf(limits)
         kind, left = rng.choice(_JOINS), rng.randint(1, size - 1)
+        if kind == "race":
+            return race(size)
+        if kind == "twins":  # one function with a constant name runs twice at once
+            return node(kind, node("checkpoint"), node("checkpoint"))
         if kind == "gather" and any(each in _ANYIO for each, _ in around):
             kind = "raising gather"  # the other loses the message by which anyio knows its cancel
         inner = [*around, (kind, 0)]
@@ -180,6 +208,9 @@ class PlainRun:
     def timeout(self, _name, duration):
         return asyncio.timeout(duration.total_seconds())
 
+    def scope(self, _name, passive=False):
+        return nullcontext()
+
     def restart(self, _value):
         """The interpreter simply goes on."""
 
@@ -246,6 +277,17 @@ class Interpreter:
             self.seen[node.name] = is_over = await self._limited(node)
             self._world.point(f"after {node.name}")
             await self._checkpoint(f"{node.name} {'undo' if is_over else 'confirm'}")
+        elif node.kind in _RACES:
+            self.seen[node.name] = str(await self._race(node))
+        elif node.kind.endswith("scope"):
+            # A passive scope may not do work of its own, such as an enqueue.
+            with self._run.scope(node.name, passive=node.kind != "scope"), self._run.scope("in"):
+                await self.perform(node.parts[0])
+        elif node.kind == "twins":
+            twins = (self._twin(part.name) for part in node.parts)
+            self.seen[node.name] = str(await asyncio.gather(*twins))
+        elif node.kind in ("library", "event"):
+            await self._join_unseen(node)
         elif node.parts:
             await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
         else:
@@ -295,6 +337,54 @@ class Interpreter:
                 await parts[0]()
             finally:
                 await parts[1]()
+
+    async def _race(self, node: Node) -> list[object]:
+        """Any order is right, but each replay must see the one that its checkpoints have stored."""
+
+        async def racer(part: Node) -> str:
+            await self.perform(part)
+            return part.name
+
+        async def is_as_stored(place: int, name: str) -> bool:
+            return await self._run.checkpoint(f"{node.name} place {place}", _echo, name) == name
+
+        tasks = [asyncio.create_task(racer(part)) for part in node.parts]
+        pending, found = set(tasks), []
+        try:
+            if node.kind == "as_completed race":
+                for place, each in enumerate(asyncio.as_completed(tasks)):
+                    found.append(await is_as_stored(place, await each))
+                return found
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            winner = " ".join(sorted(each.result() for each in done))
+            if node.kind == "decided race":
+                pending.pop().cancel()
+            found.append(await is_as_stored(0, winner))
+            await asyncio.gather(*pending)
+            return [*found, winner] if node.kind == "decided race" else found
+        finally:
+            for each in tasks:
+                each.cancel()
+
+    async def _join_unseen(self, node: Node) -> None:
+        """Wait for helper tasks through a queue, as a library does. Only its scope says so."""
+        ended: asyncio.Queue[None] = asyncio.Queue()
+
+        async def helper(part: Node) -> None:
+            with self._run.scope(part.name):
+                await self.perform(part)
+            ended.put_nowait(None)
+
+        with self._run.scope(node.name, passive=node.kind == "library"):
+            async with asyncio.TaskGroup() as group:
+                for part in node.parts:
+                    group.create_task(helper(part))
+                for _ in node.parts:
+                    await ended.get()
+
+    async def _twin(self, name: str) -> str:
+        with self._run.scope(name):
+            return await self._checkpoint(name, "constant")
 
     async def _expires(self, node: Node, body) -> bool:
         async def stored_limit(seconds, body):
@@ -411,6 +501,10 @@ def _wrapped_if(kind: str, manager):
             yield entered
 
     return wrapped() if kind.startswith("wrapped") else manager
+
+
+async def _echo(value: str) -> str:
+    return value
 
 
 async def _decline() -> None:

@@ -51,7 +51,7 @@ function details(execution, job) {
     checkpoints = 0,
     unread_messages = 0,
   } = execution;
-  const waits = state === "scheduled" || state === "retry";
+  const waits = state === "scheduled" || state === "retry" || Boolean(execution.waiting_for);
   // A recurring job may have been edited since this run.
   const payloadTitle =
     job.data?.timetable && job.data.version > 1 ? "Arguments of the schedule now" : "Arguments";
