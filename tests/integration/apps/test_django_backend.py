@@ -26,7 +26,7 @@ def test_backend_passes_the_django_task_backend_contract(api, start, database, t
     worker = start(python, *command, TIMEBALL_STORE=variables["STORE"], **variables)
     contract = start(python, PROJECT / "contract.py", **variables)
     assert contract.wait() == 0, contract.log.read_text()
-    assert "Ran 25 tests" in contract.log.read_text()
+    assert "Ran 26 tests" in contract.log.read_text()
     worker.terminate()
     assert worker.wait() == 0
     assert "failed and is not retried: OutOfStock: no tea" in worker.log.read_text()

@@ -11,12 +11,12 @@ import time
 import unittest
 import warnings
 from datetime import timedelta
+from fractions import Fraction
 from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
 import django
-import numpy as np
 from django.core import checks
 from django.db import OperationalError, transaction
 from django.test import override_settings
@@ -120,10 +120,10 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         assert value(result) == [sent, {"key": {"null": "READY"}}]
         assert tasks.echo.get_result(result.id).args == sent
 
-    def test_numpy_values_reach_the_task_and_come_back(self):
-        result = tasks.echo.enqueue([np.arange(2, dtype="i1")], key=np.float32(0.5))
-        assert repr(value(result)) == repr([[[np.arange(2, dtype="i1")]], {"key": 0.5}])
-        assert tasks.echo.get_result(result.id).args[0][0].tolist() == [0, 1]
+    def test_a_value_with_a_codec_reaches_the_task_and_comes_back(self):
+        result = tasks.echo.enqueue([Fraction(1, 3)], key=Fraction(1, 2))
+        assert value(result) == [[[Fraction(1, 3)]], {"key": Fraction(1, 2)}]
+        assert tasks.echo.get_result(result.id).args == [[Fraction(1, 3)]]
 
     def test_django_task_error_type_is_recorded_as_the_exception_class_name(self):
         client = api.default_task_backend.client

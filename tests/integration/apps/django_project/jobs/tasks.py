@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 import time
+from fractions import Fraction
 
 import django
 from asgiref.sync import sync_to_async
@@ -15,6 +16,7 @@ from django.urls import get_urlconf, set_urlconf
 from django.utils import timezone, translation
 
 import timeball.client
+from timeball import App
 
 if django.VERSION < (6,):
     from django_tasks import signals, task
@@ -187,3 +189,6 @@ def at_startup():
 @timeball.client.task(queue=QUEUE, run_in="process")
 def native_in_process() -> bool:
     return apps.ready and query("select true")
+
+
+App("jobs").codec(Fraction, str, Fraction)
