@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from timeball.client import errors
 from timeball.client.api.base import BaseClient
-from timeball.client.messages import SMALL_VALUE_BYTES, JobCreated, JobsCreated
+from timeball.client.messages import JobCreated, JobsCreated
 from timeball.client.transport.flow import HttpCall, Repeat, encode, pausing
 
 MAX_IN_FLIGHT = 4
@@ -213,8 +213,6 @@ class CreateBatcher(ABC, Generic[E]):
 
     async def create(self, client: BaseClient, job: bytes) -> JobCreated:
         """Create an encoded one-time job. Raises what `Client.create` raises."""
-        if len(job) > SMALL_VALUE_BYTES:  # it may wait for the object store, which no other should
-            return await client._call(_single_call(job, client.new_request_id()))
         now_ms = client._policy.now_ms()
         with self._lock:
             batch = self._batch_for(client, _weight(job), now_ms)

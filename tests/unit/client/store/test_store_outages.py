@@ -108,7 +108,7 @@ async def test_postponed_jobs_neither_hold_nor_escape_the_limits_of_their_queue(
 
 async def test_a_small_enqueue_shares_no_request_with_a_large_one(store):
     async with VirtualCluster(temporary_store=False) as cluster:
-        client = cluster.client()
+        client = cluster.client(gather_creates_ms=5)
         await store.kill()
         submits = [work.submit(client, LARGE if number == 10 else "x") for number in range(20)]
         outcomes = await asyncio.gather(*submits, return_exceptions=True)
@@ -184,7 +184,7 @@ def test_objects_get_the_permissions_of_a_shared_directory(tmp_path, mode):
         (tmp_path / "earlier").mkdir()
     finally:
         os.umask(umask)
-    assert backend.keys() == ["new/object"]
+    assert list(backend.keys()) == ["new/object"]
     modes = [stat.S_IMODE((tmp_path / x).stat().st_mode) for x in ("new", "earlier", "new/object")]
     assert modes == [mode & 0o2777, mode & 0o2777, mode & 0o666]
 
