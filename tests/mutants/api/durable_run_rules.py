@@ -279,7 +279,7 @@ RULES = (
         "A replay that reads a part of an error that was not stored fails.",
         "client/durable/error_copies.py::StandIn.__getattr__",
         'self._fail(f"{self._place}.{name}")',
-        "pass",
+        "return None",
         ["test_a_replay_that_reads_what_was_not_stored_fails_even_if_it_catches_that"],
     ),
 )
