@@ -33,7 +33,7 @@ from timeball.client.durable.idleness import Idleness
 from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions, expiry_of
 from timeball.client.durable.scopes import Scopes, passive_around
 from timeball.client.durable.table import CheckpointTable
-from timeball.client.durable.threads import Threads
+from timeball.client.durable.threads import Blocked, Threads
 from timeball.client.durable.turns import Turns
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
@@ -323,9 +323,11 @@ class Waits:
             return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
         return self._threads.are_working(waiting, self.scopes.branches)
 
+    def _waiting(self) -> list[_Parked | Blocked]:
+        return [*self._parked.copy().values(), *self._threads.blocked.copy().values()]
+
     def _waiting_scopes(self) -> list[Scope | None]:
-        waiting = *self._parked.copy().values(), *self._threads.blocked.copy().values()
-        return [each.scope for each in waiting]
+        return [each.scope for each in self._waiting()]
 
     # --- short sleeps ------------------------------------------------------------------------
 
@@ -558,8 +560,7 @@ class Waits:
         raise AssertionError("a suspension or an error is recorded")
 
     def _parked_names(self) -> list[str]:
-        waiting = *self._parked.copy().values(), *self._threads.blocked.copy().values()
-        return list({name: None for each in waiting for name in each.names})
+        return list({name: None for each in self._waiting() for name in each.names})
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
