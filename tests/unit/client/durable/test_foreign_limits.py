@@ -27,6 +27,7 @@ async def add_up(run, limit, in_first=False):
     if total % 2:
         return total
     run.restart(total)
+    return None
 
 
 async def total_with_a_late_message(execution):
@@ -151,6 +152,7 @@ async def test_a_restart_keeps_the_message_of_a_receive_that_its_replay_has_not_
                 await asyncio.sleep(0 if execution.elapsed < SECOND else 600)
                 await run.receive("amount")
         run.restart(True)
+        return None
 
     async with started(body) as execution:
         await execution.cluster.advance(seconds=30)

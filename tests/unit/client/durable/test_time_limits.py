@@ -244,6 +244,7 @@ async def test_each_round_of_a_loop_and_each_scope_has_its_own_limit():
                     with suppress(BlockTimeout):
                         async with run.timeout("reply", HOUR):
                             return await run.receive("reply")
+            return None
 
         return await asyncio.gather(remind("ann"), remind("bob"))
 
