@@ -12,7 +12,12 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 
-from timeball.client.handlers.context import NonRetryable, RetryLater
+from timeball.client.handlers.context import (
+    NON_RETRYABLE_MARK,
+    RETRY_AFTER_MARK,
+    NonRetryable,
+    RetryLater,
+)
 
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
 _MAX_WAIT_S = 24 * 3_600
@@ -45,6 +50,17 @@ def mark_wait(error: BaseException, seconds: float | None) -> None:
     """Delay the retry as a provider has asked. Without a usable time, the task's policy applies."""
     if seconds is not None and math.isfinite(seconds) and seconds > 0:
         RetryLater.mark(error, timedelta(seconds=min(seconds, _MAX_WAIT_S)))
+
+
+def copy_marks(cause: BaseException, error: BaseException) -> None:
+    """Keep what a tool has decided about retries, although a framework has wrapped its error."""
+    if isinstance(cause, NonRetryable) or NON_RETRYABLE_MARK in vars(cause):
+        NonRetryable.mark(error)
+    after_ms = (
+        cause.after_ms if isinstance(cause, RetryLater) else vars(cause).get(RETRY_AFTER_MARK)
+    )
+    if after_ms is not None:
+        RetryLater.mark(error, timedelta(milliseconds=after_ms))
 
 
 def _retry_after_s(headers: Mapping[str, str]) -> float | None:

@@ -1,4 +1,4 @@
-"""A model behind OpenAI's Chat Completions API, on loopback. No two of its answers are equal."""
+"""A model behind OpenAI's Chat Completions and Responses APIs, on loopback. No answer repeats."""
 
 import json
 import threading
@@ -77,7 +77,9 @@ class ModelServer(ThreadingHTTPServer):
 
     def tool_results(self, request=-1):
         """Return what a request has told the model of the tools' results, in order."""
-        messages = self.requests[request]["messages"]
+        if "input" in (body := self.requests[request]):
+            return [item["output"] for item in body["input"] if "output" in item]
+        messages = body["messages"]
         return [message["content"] for message in messages if message["role"] == "tool"]
 
 
@@ -107,7 +109,9 @@ class _Handler(BaseHTTPRequestHandler):
         usage = {"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": 15}
         if not (answer.stalls or answer.breaks):
             self.server.texts.append(text)
-        if body.get("stream"):
+        if self.path.endswith("/responses"):
+            self.respond(body, text, calls)
+        elif body.get("stream"):
             self.stream(answer, text, calls, head, end, usage)
         else:
             message = {"role": "assistant", "content": text or None, "tool_calls": calls or None}
@@ -133,6 +137,31 @@ class _Handler(BaseHTTPRequestHandler):
             send([{**end, "delta": {}}])
             send([], usage=usage)
             self.send_chunk("data: [DONE]\n\n", "")
+
+    def respond(self, body, text, calls):
+        """Answer in the Responses API, always whole."""
+        key = uuid.uuid4().hex
+        part = {"type": "output_text", "text": text, "annotations": []}
+        message = {"type": "message", "role": "assistant", "status": "completed", "content": [part]}
+        output = [
+            {"type": "reasoning", "id": f"rs_{key}", "summary": [], "encrypted_content": key},
+            *([{**message, "id": f"msg_{key}"}] if text else []),
+            *({"type": "function_call", "call_id": x["id"], **x["function"]} for x in calls),
+        ]
+        usage = {
+            **{"input_tokens": 10, "input_tokens_details": {"cached_tokens": 2}},
+            **{"output_tokens": 5, "output_tokens_details": {"reasoning_tokens": 1}},
+            "total_tokens": 15,
+        }
+        response = {"id": f"resp_{key}", "status": "completed", "output": output, "usage": usage}
+        if not body.get("stream"):
+            self.send_json(200, response, {})
+            return
+        pieces = [text[start : start + 4] for start in range(0, len(text), 4)]
+        events = [{"type": "response.output_text.delta", "delta": piece} for piece in pieces]
+        events.append({"type": "response.completed", "response": response})
+        self.begin(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
+        self.send_chunk(*(f"data: {json.dumps(event)}\n\n" for event in events), "")
 
     def begin(self, status, headers):
         self.send_response(status)
