@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 CALLS = "client/agents/calls.py"
+OPENAI = "client/agents/openai_agents.py"
 
 RULES = (
     Mutant(
@@ -28,5 +29,21 @@ RULES = (
         "400 <= status < 500",
         "False",
         ["test_only_an_error_that_can_pass_is_retried"],
+    ),
+    Mutant(
+        "openai-handoff-is-not-durable",
+        "The target of a handoff makes checkpoints too.",
+        f"{OPENAI}::_durable_handoff",
+        "replace(handoff, on_invoke_handoff=invoke)",
+        "handoff",
+        ["test_the_targets_of_handoffs_are_durable_and_keep_structured_output"],
+    ),
+    Mutant(
+        "openai-session-gets-items-twice",
+        "A replay adds nothing to a session.",
+        f"{OPENAI}::_Session.add_items",
+        "self._change(",
+        "self._call(",
+        ["test_a_session_gets_each_item_once_and_is_stored_in_proportion"],
     ),
 )
