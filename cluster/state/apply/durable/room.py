@@ -28,6 +28,8 @@ AMPLE: Final = 64
 """A queue with room for this many more values of a size is not short of room."""
 _OLDEST_WORKFLOW_BYTES: Final = 4 * 1024 * 1024
 """How far the oldest workflow of a queue may exceed the quota on its own."""
+_SMALL_STREAMS_BYTES: Final = 1024 * 1024
+"""Streams up to this size need only the budget: a lowered limit must not cut them short."""
 
 
 def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
@@ -47,11 +49,14 @@ def may_overshoot(store: Store, execution: Execution, size: int) -> bool:
     """Return whether a function that is streaming may store `size` bytes without `take_room`.
 
     It can neither suspend nor wait, so its queue may exceed its limit by as much as that leaves
-    free for the others. This is no debt, so the margin stays for the checkpoints and results.
+    free for the others, besides its debts. This is no debt, so the margin stays for other writes.
     """
     if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):
         return False
-    beyond = size - budget.free_bytes(store, execution.job.queue)
+    queue, table = execution.job.queue, execution.table
+    if size + (0 if table is None else table.stream_bytes) <= _SMALL_STREAMS_BYTES:
+        return True
+    beyond = size - budget.free_bytes(store, queue) - store.durable.debts.get(queue, 0)
     return beyond <= max(store.memory.free, overdraft.limit_bytes(store) // 2)
 
 

@@ -10,9 +10,10 @@ from zlib import crc32
 import msgspec
 
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.ids import decode_execution_id, encode_execution_id
 
 MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
 FAILED, TIMED_OUT = "failed", "timed out"
@@ -185,6 +186,16 @@ class TasksChecker:
                 f"not {expected!r:.80}: {steps}"
             )
 
+    def _streamed_bytes(self, state: StateMachine, queue: str) -> int:
+        """Items may exceed a quota, and so may the values of the functions that wrote them."""
+        size = 0
+        for execution_id in (one for one, its in self.unfinished.items() if its == queue):
+            execution = state.execution(*decode_execution_id(execution_id))
+            if (table := execution and execution.table) and table.streams is not None:
+                values = [x for x in table.checkpoints.values() if table.streams.has_source(x.name)]
+                size += table.stream_bytes + sum(map(checkpoint_bytes, values))
+        return size
+
     def _check_quotas(self, index: int, state: StateMachine) -> None:
         for queue in (MAIN, HELPERS):
             configured, counts = state.configured.get(queue), state.queues.get(queue)
@@ -193,6 +204,8 @@ class TasksChecker:
                 continue
             self.counts["entries over a quota"] += 1
             most = quota + quota // 8 + self._overdraft_bytes  # both margins, and two holders
+            if counts.size > most:
+                most += self._streamed_bytes(state, queue)
             if counts.size > most and queue not in self._over_quota:
                 self._over_quota.add(queue)
                 self._violated(f"task_quota: {queue} has {counts.size} of {quota} bytes at {index}")

@@ -28,6 +28,7 @@ from timeball.client.errors import (
     OutcomeUnknown,
     Overloaded,
     StorageFull,
+    TooLarge,
     Unavailable,
 )
 from timeball.cluster.state.apply.durable import overdraft
@@ -152,6 +153,10 @@ class TaskWorkload:
                 mistake = reader.mistake()
             except (*_TEMPORARY, NotCaughtUp):
                 continue
+            except TooLarge as error:  # a full cluster drops the last items, and says so
+                self.checker.counts["streams cut short"] += 1
+                was_full = self.checker.counts["entries over the budget"] > 0
+                mistake = "" if was_full else f"task_stream: {execution_id}: {error}"
             except NotFound as error:  # retention may have removed the execution, and no more
                 self.checker.counts["streams gone"] += 1
                 is_gone = execution_id in self.checker.ended and "position" not in error.detail
