@@ -108,9 +108,10 @@ async def test_an_error_that_has_won_wins_again():
 
 async def test_a_message_that_was_stored_first_but_seen_second_stays_second():
     async def race(run):
-        return await order_of(go=run.receive("go"), value=run.checkpoint("value", after, 0.1, ""))
+        early, late = run.checkpoint("early", after, 0.09, ""), run.checkpoint("late", after, 2, "")
+        return await order_of(go=run.receive("go"), early=early, late=late)
 
-    assert await in_every_run(race, send=[(0.05, "go")]) == [["value"], ["go"]]
+    assert await in_every_run(race, send=[(0.05, "go")]) == [["early"], ["go"], ["late"]]
 
 
 async def test_a_time_limit_keeps_its_place_before_a_message_that_was_stored_first():
