@@ -51,6 +51,8 @@ class _AgentRun:
 
 
 _AGENT_RUN: ContextVar[_AgentRun] = ContextVar("timeball_agent_run")
+_REACHED: ContextVar[list[bool]] = ContextVar("timeball_tool_reached")
+"""Gets an item when the current tool call reaches a checkpoint, or a tool that needs none."""
 
 
 def _not_storable(error: Exception) -> CheckpointError:
@@ -171,8 +173,20 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         self, ctx: RunContext[Any], *, call: messages.ToolCallPart, **rest: Any
     ) -> Any:
         """Give each tool call and its hooks a scope."""
-        with _scope_of(call, ""):
-            return await super().wrap_tool_execute(ctx, call=call, **rest)
+        reached: list[bool] = []
+        outer = _REACHED.set(reached)
+        try:
+            with _scope_of(call, ""):
+                result = await super().wrap_tool_execute(ctx, call=call, **rest)
+        finally:
+            _REACHED.reset(outer)
+        # The framework's own kinds of tool, such as its search for tools, have no effects.
+        if not reached and rest["tool_def"].tool_kind is None and (run := calls.durable_run()):
+            run.warn(
+                f"a wrapper toolset or a hook has answered the tool {call.tool_name!r}, so it is "
+                "no checkpoint and runs again in each replay; make its effects `checkpointed`"
+            )
+        return result
 
     async def dispatch_concurrent_unit(
         self,
@@ -257,6 +271,7 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         """Return False for a tool that is no checkpoint, because it makes durable calls itself."""
         if not isinstance(operation, durable_exec.ToolsetCallToolId):
             return {}
+        _REACHED.get([]).append(True)
         own_name = tool.original_name if isinstance(tool, FunctionToolsetTool) else None
         defined = self._tools.get(operation.toolset_id, {}).get(own_name or name)
         return False if defined is not None and calls.is_marked(defined.function) else {}
@@ -307,6 +322,7 @@ async def _tool_result(body: Callable[[], Awaitable[Any]]) -> Any:
 
     The total is stored and not the increase, because parallel tools add to the same object.
     """
+    _REACHED.get([]).append(True)
     usage, codec = _AGENT_RUN.get(_AgentRun()).usage, durable_exec.JSON_CODEC
 
     async def call() -> object:

@@ -28,7 +28,13 @@ from pydantic_ai.exceptions import ModelAPIError, ModelHTTPError, ModelRateLimit
 from pydantic_ai.messages import FunctionToolCallEvent, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
-from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset, ToolsetTool
+from pydantic_ai.toolsets import (
+    AbstractToolset,
+    DynamicToolset,
+    FunctionToolset,
+    ToolsetTool,
+    WrapperToolset,
+)
 from pydantic_core import SchemaValidator, core_schema
 
 from support.agents.model_server import Call, Refuse, Say
@@ -559,6 +565,25 @@ def test_the_tools_of_an_own_toolset_class_are_checkpoints(jobs, model, effects)
     model.script += [Say("Go.", [Call("shout")])] * 2 + [Say("Done.")]
     assert jobs.run(replayed(agent_of(model, toolsets=[Shouts()]))) == model.texts[2]
     assert (len(effects), model.tool_results()[1]) == (2, '{"times":2}')
+
+
+def test_only_a_tool_that_bypasses_its_checkpoint_gives_a_warning(jobs, model, search):
+    @uses_durable_calls
+    async def nap() -> None:
+        await current_execution().sleep("nap", HOUR)
+
+    def shortcut() -> None: ...
+
+    class Answering(WrapperToolset):
+        async def call_tool(self, name, tool_args, ctx, tool):
+            return "known"
+
+    wrapped = Answering(FunctionToolset([shortcut], id="inner"))
+    model.script += [Say("Go.", [Call("search", {"query": "tea"}), Call("nap"), Call("shortcut")])]
+    model.script += [Say("Done.")]
+    jobs.start(replayed(agent_of(model, search, nap, toolsets=[wrapped])))
+    [warning] = jobs.execution().warnings
+    assert "'shortcut', so it is no checkpoint" in warning
 
 
 def test_a_result_that_cannot_be_stored_fails_once(jobs, model, effects):
