@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from support.agents.model_server import Call, Refuse, Say
 from support.agents.openai_agents_shop import Runner, model_at
+from support.building import ROOT
 from timeball.client import NonRetryable, Retry, Worker, current_execution, task
 from timeball.client.agents import checkpointed, openai_values, uses_durable_calls
 from timeball.client.agents.openai_agents import DurableRunner
@@ -511,6 +512,23 @@ def mcp_url(effects):
 def test_a_stored_result_shows_the_same_text(value):
     stored = json.loads(json.dumps(openai_values.dump_value(value)))
     assert str(openai_values.load_value(stored)) == str(value)
+
+
+def test_the_code_of_the_guide_works(jobs, model, search, effects):
+    section = (ROOT / "docs/guides/agents.md").read_text().split("\n## OpenAI Agents SDK")[1]
+    names = {"__name__": __name__}
+    for code in re.findall(r"```python\n(.*?)```", section.split("\n## ")[0], re.DOTALL):
+        exec(code, names)
+    search.needs_approval = True
+    names["agent"].model, names["agent"].tools = model_at(model.url), [search]
+    model.script += [Say(calls=[Call("search", {"query": "tea"})]), Say("Done.")]
+
+    async def ask():
+        return await names["support_with_approvals"].function("Help me.")
+
+    assert jobs.start(ask) == "suspended"
+    jobs.send("approve search", True)
+    assert (jobs.finish(), effects) == (model.texts[-1], ["tea"])
 
 
 async def test_200_turns_fit_without_an_object_store_and_grow_in_proportion():
