@@ -94,7 +94,9 @@ class DurableRunner:
         scopes = ExitStack()
         inner.run(scopes.enter_context, run.scope())
         try:
-            result = inner.run(agents.Runner.run_streamed, run.agent, input, context, **run.options)
+            result = inner.run(
+                lambda: agents.Runner.run_streamed(run.agent, input, context, **run.options)
+            )
         except BaseException:
             inner.run(scopes.close)
             raise
@@ -275,7 +277,8 @@ def _durable_agent(agent: Agent[Any], copies: dict[int, _DurableAgent]) -> Agent
     original = agent.original if isinstance(agent, _DurableAgent) else agent
     if id(original) in copies:
         return copies[id(original)]
-    durable = copies[id(original)] = object.__new__(_durable_class(type(original)))
+    kind: type = type(original)
+    durable = copies[id(original)] = object.__new__(_durable_class(kind))
     vars(durable).update(vars(original), original=original)
     durable.hooks = _Hooks.around(original.hooks)
     durable.input_guardrails = _durable_guardrails(original.input_guardrails)
