@@ -52,6 +52,10 @@ class Scopes:
         """The asyncio tasks and the threads that have entered the open scopes."""
         return list(self._open.values())
 
+    def branch_of(self, scope: Scope | None) -> object:
+        """Return the asyncio task or the thread that has entered a scope, if it is open."""
+        return None if scope is None else self._open.get(scope)
+
     @contextmanager
     def enter(self, name: str, is_passive: bool) -> Iterator[None]:
         """Open a scope inside the current one."""

@@ -495,7 +495,9 @@ class Waits:
         passive, nested = self.scopes.divide(family, self._waiting_scopes(), in_threads)
         tasks = {each for each in nested if isinstance(each, asyncio.Task)}
         tasks |= roots | self._branches | passive
-        return branches.is_working(tasks, self._parked, passive, len(in_threads))
+        # The thread of a passive task must not also excuse another task's call in an executor.
+        others = sum(self.scopes.branch_of(scope) not in passive for scope in in_threads)
+        return branches.is_working(tasks, self._parked, passive, others)
 
     def _is_working_within(self, timer: Timer) -> bool:
         enclosed = {task for task in self._branches if branches.encloses(timer, task)}

@@ -86,9 +86,17 @@ RULES = (
         "replay-cancels-a-working-branch",
         "A run suspends only when none of its branches can make progress.",
         f"{WAITS}._is_working",
-        "branches.is_working(tasks, self._parked, passive, len(in_threads))",
+        "branches.is_working(tasks, self._parked, passive, others)",
         "False",
         ["test_a_sleeping_branch_does_not_hold_up_or_cancel_a_working_one"],
+    ),
+    Mutant(
+        "waiting-thread-excuses-a-working-one",
+        "A branch that works in an executor keeps the run from suspending.",
+        f"{WAITS}._is_working",
+        "self.scopes.branch_of(scope) not in passive",
+        "True",
+        ["test_a_node_that_waits_in_a_thread_lets_another_finish_its_work"],
     ),
     Mutant(
         "replay-gives-a-value-to-other-arguments",
