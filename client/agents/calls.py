@@ -126,10 +126,10 @@ def restored(stored: Any) -> Any:
 
 
 @contextmanager
-def agent_scope(run: ExecutionContext, name: str) -> Iterator[bool]:
-    """Open the passive scope of one run of an agent. Yield whether it is not the agent's first."""
+def agent_scope(run: ExecutionContext, name: str, passive: bool = True) -> Iterator[bool]:
+    """Open the scope of one run of an agent. Yield whether it is not the agent's first."""
     numbered = run.next_name(_label(name))
-    with run.scope(numbered, passive=True):
+    with run.scope(numbered, passive=passive):
         yield numbered != _label(name)
 
 

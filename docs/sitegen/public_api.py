@@ -50,6 +50,7 @@ PAGES = {
         {
             f"{CLIENT}.agents": "uses_durable_calls checkpointed",
             f"{CLIENT}.agents.pydantic_ai": "Durable",
+            f"{CLIENT}.agents.langgraph": "create_agent durable",
             f"{CLIENT}.agents.openai_agents": "DurableRunner",
         },
     ),

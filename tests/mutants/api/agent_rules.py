@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 CALLS = "client/agents/calls.py"
+LANGGRAPH = "client/agents/langgraph.py"
 OPENAI = "client/agents/openai_agents.py"
 
 RULES = (
@@ -45,5 +46,29 @@ RULES = (
         "self._change(",
         "self._call(",
         ["test_a_session_gets_each_item_once_and_is_stored_in_proportion"],
+    ),
+    Mutant(
+        "graph-runs-with-a-checkpointer",
+        "A graph that would skip nodes in a replay is refused.",
+        f"{LANGGRAPH}::_refuse_own_persistence",
+        "has_saver or graph.cache is not None",
+        "False",
+        ["test_a_graph_that_would_skip_nodes_is_refused"],
+    ),
+    Mutant(
+        "graph-calls-a-model-in-each-replay",
+        "A model or a tool outside any checkpoint is refused.",
+        f"{LANGGRAPH}::_Guard._refuse",
+        "calls.durable_run() is not None",
+        "False",
+        ["test_a_call_that_is_not_durable_is_refused_even_if_caught"],
+    ),
+    Mutant(
+        "node-takes-the-answer-to-another-prompt",
+        "A replay whose model calls have shifted within a node fails.",
+        f"{LANGGRAPH}::_Request.load",
+        "self._is_one_of_several and",
+        "False and",
+        ["test_a_replay_in_another_order_does_not_get_the_wrong_answers"],
     ),
 )

@@ -1,0 +1,573 @@
+"""Makes a graph of LangGraph durable: `create_agent(model, tools)`, or `durable(graph)`.
+
+A replay runs the graph from its start, and its models and tools return what is stored. Each run of
+a node has a scope, so parallel nodes cannot get each other's results:
+
+    shop/agent 2/model                     the model call in the second run of the node "agent"
+    shop/tools[1]/search 5f3a9c1e/result   a tool call in the second `Send` of a step
+
+Graphs, models and tools are copied into subclasses that override their public methods. They keep
+their type, so `bind_tools` and the like work as before. Needs the `langgraph` extra.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+import functools
+import inspect
+import json
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Sequence
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from timeball.client.agents import calls, retries
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.handlers.context import ExecutionContext, NonRetryable
+from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.transport.scopes import current_loop
+
+try:
+    from langchain import agents
+    from langchain.agents.middleware import AgentMiddleware, model_call_limit, tool_call_limit
+    from langchain.agents.structured_output import StructuredOutputError
+    from langchain_core import exceptions, messages, runnables
+    from langchain_core.callbacks import BaseCallbackHandler
+    from langchain_core.globals import get_llm_cache
+    from langchain_core.language_models import BaseChatModel
+    from langchain_core.runnables.config import merge_configs
+    from langchain_core.tools import BaseTool
+    from langgraph.checkpoint.base import BaseCheckpointSaver
+    from langgraph.constants import TAG_NOSTREAM
+    from langgraph.errors import GraphInterrupt, GraphRecursionError, ParentCommand
+    from langgraph.graph.state import CompiledStateGraph
+    from langgraph.prebuilt import ToolNode
+    from pydantic import BaseModel
+
+    from timeball.client.agents.langgraph_values import Codec, leaves
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"this module needs pip install '.[langgraph]', run in a clone of Timeball ({error})",
+        name=error.name,
+    ) from error
+
+if TYPE_CHECKING:
+    _Graph = CompiledStateGraph[Any, Any, Any, Any]
+    _Model = BaseChatModel
+    _Tool = BaseTool
+else:
+    _Graph = _Model = _Tool = object  # the class that a mixin extends is chosen for each instance
+
+__all__ = ["create_agent", "durable"]
+
+T = TypeVar("T")
+
+_END = object()
+_BATCH_ITEM = "__timeball_batch_item"
+_NO_INTERRUPTS = (
+    "a graph cannot be interrupted in a task; wait with current_execution().receive instead, in a "
+    "node or in a tool that has uses_durable_calls"
+)
+_FINAL_ERRORS = (
+    GraphRecursionError,
+    StructuredOutputError,
+    exceptions.OutputParserException,
+    model_call_limit.ModelCallLimitExceededError,
+    tool_call_limit.ToolCallLimitExceededError,
+)
+"""A retry would get the same stored answers, and so the same error."""
+
+
+def create_agent(
+    *args: Any, stream: str | None = None, middleware: Sequence[Any] = (), **options: Any
+) -> CompiledStateGraph[Any, Any, Any, Any]:
+    """Return the agent of LangChain's `create_agent`, made durable. It takes the same arguments.
+
+    Args:
+        stream: The stream to which the text of the model is written as it arrives.
+        middleware: As in LangChain. Models and tools that it chooses for a call are covered too.
+    """
+    agent = agents.create_agent(*args, middleware=[*middleware, _Checkpoints()], **options)
+    return durable(agent, stream=stream)
+
+
+def durable(target: T, /, *, stream: str | None = None) -> T:
+    """Return a copy of a compiled graph, a chat model or a tool that is durable inside a task.
+
+    A graph includes its subgraphs and the tools of its `ToolNode`s. Wrap its models separately.
+
+    Args:
+        target: A compiled `StateGraph`, a chat model with or without `bind_tools`, or a tool.
+        stream: For a graph, the stream to which the text of its models is written as it arrives.
+    """
+    if isinstance(target, CompiledStateGraph):
+        return cast(T, _durable_graph(target, calls.TokenStream(stream)))
+    if stream is not None:
+        raise TypeError("stream belongs to the graph: durable(builder.compile(), stream=…)")
+    if isinstance(target, runnables.RunnableBinding):
+        return cast(T, target.model_copy(update={"bound": durable(target.bound)}))
+    if isinstance(target, BaseChatModel | BaseTool):
+        return _extended(target, _DurableTool if isinstance(target, BaseTool) else _DurableModel)
+    raise TypeError(
+        f"durable takes a compiled StateGraph, a chat model or a tool, got {type(target).__name__}"
+        "; compile a graph first, and wrap a model before you build a chain from it"
+    )
+
+
+def _extended(instance: T, mixin: type) -> T:
+    """Return a shallow copy whose class also has the mixin. It shares the model's connections."""
+    plain: Any = copy.copy(instance)
+    if isinstance(instance, mixin):
+        return cast(T, plain)
+    extended: Any = object.__new__(_subclass(mixin, plain.__class__))
+    if isinstance(plain, BaseModel):
+        extended.__setstate__(plain.__getstate__())
+    else:
+        vars(extended).update(vars(plain))
+    return cast(T, extended)
+
+
+@functools.cache
+def _subclass(mixin: type, base: type) -> type:
+    return type(base.__name__, (mixin, base), {"__module__": base.__module__})
+
+
+class _Checkpoints(AgentMiddleware[Any, Any]):
+    """The innermost middleware, which sees the model and the tool that the others have chosen."""
+
+    def wrap_model_call(self, request: Any, handler: Any) -> Any:
+        return handler(request.override(model=durable(request.model)))
+
+    def wrap_tool_call(self, request: Any, handler: Any) -> Any:
+        return handler(request.override(tool=request.tool and durable(request.tool)))
+
+    async def awrap_model_call(self, request: Any, handler: Any) -> Any:
+        return await self.wrap_model_call(request, handler)
+
+    async def awrap_tool_call(self, request: Any, handler: Any) -> Any:
+        return await self.wrap_tool_call(request, handler)
+
+
+@dataclass
+class _Place:
+    """The node, tool or model call that is running."""
+
+    tokens: calls.TokenStream = calls.TokenStream(None)  # noqa: RUF009 (it is frozen)
+    owner: BaseChatModel | BaseTool | None = None
+    prompts: set[str] = field(default_factory=set)
+    """The digests of what models have been asked here."""
+    refusal: CheckpointError | None = None
+
+
+_PLACE: contextvars.ContextVar[_Place | None] = contextvars.ContextVar("place", default=None)
+
+
+def _place() -> _Place:
+    return _PLACE.get() or _Place()
+
+
+@contextmanager
+def _entering(place: _Place) -> Iterator[None]:
+    outer = _PLACE.set(place)
+    try:
+        yield
+    finally:
+        _PLACE.reset(outer)
+    if place.refusal is not None:  # a fallback or a middleware has caught it
+        raise place.refusal
+
+
+# --- graphs ----------------------------------------------------------------------------------
+
+
+def _durable_graph(original: _Graph, tokens: calls.TokenStream) -> _Graph:
+    graph = _extended(original, _DurableGraph)
+    graph.config = merge_configs(graph.config, {"callbacks": [_GUARD]})
+    graph.nodes = {}
+    for name, node in original.nodes.items():
+        bound = inner = node.bound
+        if isinstance(bound, CompiledStateGraph) and not isinstance(bound, _DurableGraph):
+            bound = _durable_graph(bound, tokens)
+        if isinstance(inner, runnables.RunnableWithFallbacks):
+            inner = inner.runnable
+        if isinstance(inner, ToolNode):
+            inner.tools_by_name.update({k: durable(v) for k, v in inner.tools_by_name.items()})
+        graph.nodes[name] = scoped = node.copy({"bound": bound})
+        if scoped.node is not None:
+            scoped.node = _Node(name, scoped.node, inner, tokens)
+    return graph
+
+
+class _DurableGraph(_Graph):
+    """`invoke` and all other ways to run a graph use `stream` or `astream`.
+
+    The graph runs in a context of its own. A generator shares that of its caller, whose own durable
+    calls would then be named as the graph's, even after a `break`.
+    """
+
+    def stream(self, input: Any, config: Any = None, **options: Any) -> Iterator[Any]:
+        chunks: Any = super().stream(input, config, **options)
+        with _graph_context(self, config, options) as (context, is_repeat):
+            if run := calls.durable_run():
+                context.run(calls.check_prompt_sync, run, _text_of(input), is_repeat)
+            try:
+                while (chunk := context.run(next, chunks, _END)) is not _END:
+                    yield chunk
+            finally:
+                context.run(chunks.close)
+
+    async def astream(self, input: Any, config: Any = None, **options: Any) -> AsyncIterator[Any]:
+        chunks = super().astream(input, config, **options)
+        with _graph_context(self, config, options) as (context, is_repeat):
+            if run := calls.durable_run():
+                await _start(calls.check_prompt(run, _text_of(input), is_repeat), context)
+                chunks = _read(chunks, context)
+            async with aclosing(cast(Any, chunks)):
+                async for chunk in chunks:
+                    yield chunk
+
+    def astream_events(self, *args: Any, **options: Any) -> Any:
+        """It calls `astream` in a helper task, which must not keep the job from suspending."""
+        events = super().astream_events(*args, **options)
+        if (run := calls.durable_run()) is None or not inspect.isasyncgen(events):
+            return events
+
+        async def read() -> AsyncIterator[Any]:
+            with _context_in(calls.agent_scope(run, f"events of {self.name}")) as (context, _):
+                async with aclosing(_read(events, context)) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
+
+        return read()
+
+
+def _start(step: Coroutine[Any, Any, T], context: contextvars.Context) -> asyncio.Task[T]:
+    return context.run(asyncio.create_task, step, context=context)
+
+
+async def _read(chunks: Any, context: contextvars.Context) -> AsyncGenerator[Any, None]:
+    async def read_next() -> Any:
+        return await anext(chunks, _END)
+
+    async with aclosing(chunks):
+        while (chunk := await _start(read_next(), context)) is not _END:
+            yield chunk
+
+
+@contextmanager
+def _context_in(scope: AbstractContextManager[T]) -> Iterator[tuple[contextvars.Context, T]]:
+    context = contextvars.copy_context()
+    entered = context.run(scope.__enter__)
+    try:
+        yield context, entered
+    finally:
+        context.run(scope.__exit__, None, None, None)
+
+
+@contextmanager
+def _graph_context(
+    graph: _Graph, config: Any, options: dict[str, Any]
+) -> Iterator[tuple[contextvars.Context, bool]]:
+    """Yield a context that is in the graph's scope, and whether the graph has run before."""
+    if run := calls.durable_run():
+        _refuse_own_persistence(graph, config, options)
+    scope = (
+        calls.agent_scope(run, graph.name or "agent", _is_passive(run))
+        if run
+        else nullcontext(False)
+    )
+    try:
+        with _context_in(scope) as entered:
+            yield entered
+    except _FINAL_ERRORS as error:
+        NonRetryable.mark(error)
+        raise
+
+
+def _is_passive(run: ExecutionContext) -> bool:
+    """In a plain task the worker sees all threads, also one that is on its way to a tool."""
+    return current_loop() is not None or run not in HANDLER_THREADS
+
+
+def _refuse_own_persistence(graph: _Graph, config: Any, options: dict[str, Any]) -> None:
+    """A replay that skipped finished nodes would give their stored results to later ones."""
+    inherited = runnables.ensure_config(config).get("configurable", {}).values()
+    has_saver = any(isinstance(x, BaseCheckpointSaver) for x in (graph.checkpointer, *inherited))
+    if has_saver or graph.cache is not None:
+        raise CheckpointError(
+            f"the graph {graph.get_name()!r} has a checkpointer or a cache, which would skip nodes "
+            "in a replay; compile it without them, and pass earlier messages as its input"
+        )
+    requested = options.get("interrupt_before") or options.get("interrupt_after")
+    if requested or graph.interrupt_before_nodes or graph.interrupt_after_nodes:
+        raise CheckpointError(_NO_INTERRUPTS)
+
+
+def _text_of(state: object) -> str:
+    """Return the content of an input, without the random ids of its messages."""
+    values = (x.text if isinstance(x, messages.BaseMessage) else x for x in leaves(state))
+    return "\n".join(str(each) for each in values if isinstance(each, str | int | float))
+
+
+class _Node(runnables.Runnable[Any, Any]):
+    """Runs a node and its conditional edges in a scope."""
+
+    def __init__(
+        self, name: str, node: runnables.Runnable[Any, Any], body: object, tokens: calls.TokenStream
+    ) -> None:
+        self.name, self._node, self._tokens = name, node, tokens
+        self._has_tools = isinstance(body, ToolNode)
+        self._blocks = getattr(body, "afunc", True) is None
+        """LangChain runs a plain hook in the event loop, where it could make no durable call."""
+
+    def invoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        with self._scope(config) as checked:
+            if checked:
+                calls.check_prompt_sync(checked, _text_of(input), is_repeat=True)
+            return self._node.invoke(input, config, **options)
+
+    async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        with self._scope(config) as checked:
+            if checked:
+                await calls.check_prompt(checked, _text_of(input), is_repeat=True)
+            if self._blocks and calls.durable_run():
+                return await asyncio.to_thread(self._node.invoke, input, config, **options)
+            return await self._node.ainvoke(input, config, **options)
+
+    async def astream(self, input: Any, config: Any = None, **options: Any) -> AsyncIterator[Any]:
+        if self._blocks and calls.durable_run():
+            yield await self.ainvoke(input, config, **options)
+            return
+        with self._scope(config) as checked:  # LangGraph reads to the end, and does nothing else
+            if checked:
+                await calls.check_prompt(checked, _text_of(input), is_repeat=True)
+            async for chunk in self._node.astream(input, config, **options):
+                yield chunk
+
+    @contextmanager
+    def _scope(self, config: Any) -> Iterator[ExecutionContext | None]:
+        """Yield the run if the input must be checked, because only its position names a `Send`."""
+        with _entering(_Place(self._tokens)):
+            if (run := calls.durable_run()) is None:
+                yield None
+                return
+            position = config["metadata"]["langgraph_path"][1]
+            is_sent = isinstance(position, int)
+            name = run.next_name(f"{self.name}[{position}]" if is_sent else self.get_name())
+            try:
+                with run.scope(name, passive=self._has_tools and _is_passive(run)):
+                    yield run if is_sent and not self._has_tools else None
+            except GraphInterrupt as interrupt:
+                raise CheckpointError(_NO_INTERRUPTS) from interrupt
+
+
+class _Guard(BaseCallbackHandler):
+    """Stops a model or a tool that is outside any checkpoint, before it has an effect."""
+
+    raise_error = run_inline = True
+
+    def on_chat_model_start(self, serialized: dict[str, Any], *_: Any, **__: Any) -> None:
+        self._refuse("model", serialized.get("name"))
+
+    def on_tool_start(self, serialized: dict[str, Any], *_: Any, **__: Any) -> None:
+        if (owner := _place().owner) is None or owner.name != serialized.get("name"):
+            self._refuse("tool", serialized.get("name"))
+
+    def _refuse(self, kind: str, name: object) -> None:
+        if calls.durable_run() is not None:
+            _place().refusal = refusal = CheckpointError(
+                f"each replay would call the {kind} {name!r} again; use durable({kind}) in its "
+                "place, or call it in a checkpointed function"
+            )
+            raise refusal
+
+
+_GUARD = _Guard()
+
+
+# --- models ----------------------------------------------------------------------------------
+
+
+class _DurableModel(_Model):
+    def invoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        model: Any = super()
+        if not _is_intercepted(self):
+            return model.invoke(input, config, **options)
+        request = _Request(self, input, config)
+
+        def call() -> Any:
+            with request.sending():
+                if request.is_streamed:
+                    for chunk in model.stream(input, config, **options):
+                        request.add(chunk)
+                else:
+                    request.add(model.invoke(input, config, **options))
+            return request.dump()
+
+        return request.load(calls.checkpoint_sync(request.name, call))
+
+    async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        model: Any = super()
+        if not _is_intercepted(self):
+            return await model.ainvoke(input, config, **options)
+        request = _Request(self, input, config)
+
+        async def call() -> Any:
+            with request.sending():
+                if request.is_streamed:
+                    async for chunk in model.astream(input, config, **options):
+                        request.add(chunk)
+                else:
+                    request.add(await model.ainvoke(input, config, **options))
+            return request.dump()
+
+        return request.load(await calls.checkpoint(request.name, call))
+
+    def stream(self, input: Any, config: Any = None, **options: Any) -> Iterator[Any]:
+        if _is_intercepted(self):
+            yield self.invoke(input, config, **options)
+        else:
+            yield from super().stream(input, config, **options)
+
+    async def astream(self, input: Any, config: Any = None, **options: Any) -> AsyncIterator[Any]:
+        if _is_intercepted(self):
+            yield await self.ainvoke(input, config, **options)
+        else:
+            async for chunk in super().astream(input, config, **options):
+                yield chunk
+
+    def batch(self, inputs: Any, config: Any = None, **options: Any) -> list[Any]:
+        """Name each call after its position, because the threads start in any order."""
+        configs = [
+            runnables.patch_config(each, configurable={_BATCH_ITEM: position})
+            for position, each in enumerate(runnables.get_config_list(config, len(inputs)))
+        ]
+        return super().batch(inputs, configs, **options)
+
+
+def _is_intercepted(model: BaseChatModel) -> bool:
+    """A model's own methods call each other, and only the outermost call counts."""
+    place = _place()
+    return place.owner is not model and (place.tokens.is_open or calls.durable_run() is not None)
+
+
+class _Request:
+    """One call of a model."""
+
+    def __init__(self, model: BaseChatModel, prompt: object, config: Any) -> None:
+        config, place = runnables.ensure_config(config), _place()
+        position = config["configurable"].get(_BATCH_ITEM)
+        self.name = "model" if position is None else f"model of item {position}"
+        self._tokens = calls.TokenStream(None) if TAG_NOSTREAM in config["tags"] else place.tokens
+        has_cache = model.cache is not False and (model.cache or get_llm_cache()) is not None
+        self.is_streamed = self._tokens.is_open and not has_cache  # `stream` ignores a cache
+        self._model = model
+        self._parts: list[Any] = []
+        self._prompt = calls.digest(_text_of(prompt))
+        place.prompts.add(self._prompt)
+        self._is_one_of_several = len(place.prompts) > 1
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        try:
+            with _entering(_Place(owner=self._model)):
+                yield
+        except Exception as error:
+            retries.mark_provider_error(error)
+            if isinstance(error, exceptions.ModelError) and not error.is_retryable:
+                NonRetryable.mark(error)
+            raise
+
+    def add(self, part: messages.BaseMessage) -> None:
+        self._parts.append(part)
+        self._tokens.write(str(part.text))
+
+    def dump(self) -> Any:
+        first, *rest = self._parts
+        response = messages.message_chunk_to_message(first + rest if rest else first)
+        extras = response.additional_kwargs
+        if isinstance(parsed := extras.get("parsed"), BaseModel):  # its parser also takes a dict
+            extras["parsed"] = parsed.model_dump(mode="json", by_alias=True)
+        return {"prompt": self._prompt, "response": Codec().dump(response)}
+
+    def load(self, stored: Any) -> Any:
+        """The calls of one node are numbered in their order, which threads may not repeat."""
+        if self._is_one_of_several and stored["prompt"] != self._prompt:
+            raise CheckpointMismatch(
+                "a node calls models several times, and this replay would get the answer to "
+                "another prompt; build prompts from checkpoints, and give each thread a run.scope"
+            )
+        return Codec().load(stored["response"])
+
+
+# --- tools -----------------------------------------------------------------------------------
+
+
+class _DurableTool(_Tool):
+    def invoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        invoke = functools.partial(super().invoke, input, config, **options)
+
+        def call() -> Any:
+            try:
+                return codec.dump(invoke())
+            except ParentCommand as jump:
+                return codec.dump(_jump_of(jump))
+
+        with _tool_scope(self, input) as is_stored:
+            if not is_stored:
+                return invoke()
+            codec = Codec(input)
+            return _returned(codec.load(calls.checkpoint_sync("result", call)))
+
+    async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
+        invoke = functools.partial(super().ainvoke, input, config, **options)
+
+        async def call() -> Any:
+            try:
+                return codec.dump(await invoke())
+            except ParentCommand as jump:
+                return codec.dump(_jump_of(jump))
+
+        with _tool_scope(self, input) as is_stored:
+            if not is_stored:
+                return await invoke()
+            codec = Codec(input)
+            return _returned(codec.load(await calls.checkpoint("result", call)))
+
+
+@dataclass
+class _Jump:
+    """The command that a graph inside a tool has raised for its parent. Its name is stored."""
+
+    command: Any
+
+
+def _jump_of(raised: ParentCommand) -> _Jump:
+    """Address the node by its name, because its namespace has ids that change in a replay."""
+    command, node = raised.args[0], runnables.ensure_config()["metadata"]
+    is_for_node = command.graph == node.get("langgraph_checkpoint_ns")
+    return _Jump(replace(command, graph=node["langgraph_node"]) if is_for_node else command)
+
+
+def _returned(result: object) -> object:
+    if isinstance(result, _Jump):
+        raise ParentCommand(result.command)
+    return result
+
+
+@contextmanager
+def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
+    """Yield whether the call is a checkpoint. `ainvoke` of a plain tool comes here twice."""
+    if (run := calls.durable_run()) is None or _place().owner is tool:
+        yield False
+        return
+    is_call = isinstance(given, dict) and given.get("type") == "tool_call"
+    call_id, arguments = (given["id"], given["args"]) if is_call else ("", given)
+    if isinstance(arguments, dict):  # without the state and whatever else is injected
+        arguments = {name: arguments.get(name) for name in tool.args}
+    text = json.dumps(arguments, default=_text_of)
+    functions = (getattr(tool, name, None) for name in ("func", "coroutine", "_run", "_arun"))
+    with calls.tool_scope(run, tool.name, str(call_id), text), _entering(_Place(owner=tool)):
+        yield not any(map(calls.is_marked, functions))
