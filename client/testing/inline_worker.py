@@ -30,6 +30,7 @@ from timeball.client.handlers.context import (
 from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
+from timeball.client.handlers.threads import observe_threads
 from timeball.client.messages import (
     MAX_INSTANT_MS,
     CheckpointResult,
@@ -79,6 +80,7 @@ class InlineWorker:
     access: WorkerAccess
 
     def __init__(self, node: InlineNode, catalog: Catalog, rules: Rules) -> None:
+        observe_threads()
         self.errors: list[BaseException] = []
         """Of all failed attempts."""
         self.raised: list[BaseException] = []
