@@ -295,6 +295,9 @@ class Slots:
     def leave(self, lease: Lease, outcome: Outcome) -> None:
         """Report a lease whose slot has a successor."""
         self.running.pop(lease, None)
+        if self._aside and lease in self._aside:  # since its thread has taken the successor
+            self._aside.remove(lease)
+            self.busy += 1
         self._report(lease, outcome)
         self.on_capacity()
 
