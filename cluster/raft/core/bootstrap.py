@@ -65,8 +65,8 @@ class Membership:
         self._engine = engine
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
-        self.connections = 0
         """The latest introduction from each connected peer."""
+        self.connections = 0
         self._contacted_at = engine.clock()
         """When a peer last connected, or else when this node started."""
         self._report = b""

@@ -77,8 +77,7 @@ def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Re
     replayed = [execution]
     while replayed:
         parent = replayed.pop()
-        if parent.table is not None:
-            parent.table.continues = False
+        table_of(store, parent).continues = False
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
         _update_shared_streams(store, parent)
