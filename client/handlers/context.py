@@ -33,7 +33,7 @@ from timeball.client.workflows.steps import Steps
 
 log = logging.getLogger("timeball.worker")
 
-_MASKER_NOTE = "masker"
+MASKER_NOTE = "masker"
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
@@ -372,9 +372,9 @@ class ExecutionContext(DurableMethods):
 
     def masker(self) -> Masker | None:
         """Return the masker; None if the job has no sensitive arguments (for the worker)."""
-        if _MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
-            self.notes[_MASKER_NOTE] = Masker(names, arguments_in(self.payload))
-        return self.notes.get(_MASKER_NOTE)
+        if MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
+            self.notes[MASKER_NOTE] = Masker(names, arguments_in(self.payload))
+        return self.notes.get(MASKER_NOTE)
 
     def annotations(self) -> dict[str, Any]:
         """Return the fields `progress` and `warnings` of the attempt's report (for the worker)."""
@@ -523,6 +523,6 @@ def mark_sensitive(
 ) -> None:
     """Mask a task's own sensitive arguments too, which a payload made by hand does not list."""
     payload = context.payload
-    context.notes[_MASKER_NOTE] = Masker(
+    context.notes[MASKER_NOTE] = Masker(
         {*names, *names_in(payload)}, arguments_in(payload), decoded
     )

@@ -17,6 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from timeball.client.errors import Unavailable
@@ -56,6 +57,19 @@ class Attempt(Generic[T]):
         """Rises when it begins, and with its progress."""
         self.is_abandoned = False
         self._work = work
+
+    @cached_property
+    def ended(self) -> asyncio.Future[None]:
+        """Done when `future` is. All waits share it, since `future` cannot forget a callback."""
+        loop = asyncio.get_running_loop()
+        ended: asyncio.Future[None] = loop.create_future()
+
+        def wake(_: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(ended.set_result, None)
+
+        self.future.add_done_callback(wake)
+        return ended
 
     def progress(self) -> None:
         """Note that bytes have arrived. Raises if nothing waits for them any more."""
@@ -118,17 +132,8 @@ def start_in_thread(attempt: Attempt[Any]) -> None:
 
 async def wait_in_loop(attempts: Sequence[Attempt[Any]], limit_ms: int) -> None:
     """Wait until one of the attempts has ended, or the time has passed."""
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-
-    def wake(_: object) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(ended.set)
-
-    for attempt in attempts:
-        attempt.future.add_done_callback(wake)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(limit_ms / 1_000):
-            await ended.wait()
+    futures = [attempt.ended for attempt in attempts]
+    await asyncio.wait(futures, timeout=limit_ms / 1_000, return_when=asyncio.FIRST_COMPLETED)
 
 
 async def wait_in_thread(attempts: Sequence[Attempt[Any]], limit_ms: int) -> None:
@@ -295,7 +300,7 @@ class StoreAccess:
 
     def _report(self, operation: Operation, problem: str, is_outage: bool) -> None:
         self._health.warn(problem, self._runner.policy.now_ms())
-        if is_outage:
+        if is_outage and operation != "delete":  # no job waits for a deletion
             self._health.set(operation, problem)
 
     def _too_slow(self, operation: Operation) -> str:

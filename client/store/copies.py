@@ -15,11 +15,12 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
+from contextlib import suppress
 from typing import NamedTuple
 
 from timeball.client.errors import StoredValueLost
 from timeball.client.messages import StoreInfo
-from timeball.client.store.access import StoreAccess
+from timeball.client.store.access import StoreAccess, StoreUnavailable
 from timeball.client.store.backends import PARTIAL
 
 UNUSED = ".unused-"
@@ -120,6 +121,7 @@ async def probe(access: StoreAccess, *, writes: bool) -> None:
     if writes:
         key = f"{secrets.token_hex(32)}/{PROBES}-0-{secrets.token_hex(8)}"
         await access.put(lambda: key, EMPTY)
-        await access.delete(key)
+        with suppress(StoreUnavailable):
+            await access.delete(key)
     else:
         await access.get(next(iter(await access.keys(_ID_FOLDER)), f"{_ID_FOLDER}/none"))

@@ -63,8 +63,7 @@ class Admission:
 
     def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
         """Return the leases that can run now. The others are passed on later."""
-        if self._reporter.uploads:
-            self._reporter.hold_back(leases)
+        self._reporter.hold_back(leases)
         if not (claimed.expiries or self._interruptions.entries):
             return leases
         tokens = (delivery.token for delivery in claimed.executions)

@@ -219,9 +219,10 @@ class Reporter:
         return self._successes.latency_s
 
     def hold_back(self, leases: list[Lease]) -> None:
-        """While too many results wait for the store, let it delay the jobs of their tasks only."""
-        if len(self._large_results) >= MAX_LARGE_RESULTS and self._transfers.are_waiting:
-            waiting = {(lease.queue, lease.delivery.task) for lease in self._large_results}
+        """While too many values wait for the store, let it delay the jobs of their tasks only."""
+        results, runs = self._large_results, self._transfers.paused_runs
+        if len(results) + len(runs) >= MAX_LARGE_RESULTS and self._transfers.are_waiting:
+            waiting = {(lease.queue, lease.delivery.task) for lease in results | runs}
             for lease in leases:
                 if (lease.queue, lease.delivery.task) in waiting:
                     self._transfers.hold_back(lease)

@@ -137,7 +137,7 @@ class StoreWatch:
             self.on_change()
             while failing := set(self._health.problems):
                 await asyncio.sleep(_PROBE_MS / 1_000)
-                for writes in sorted({each in ("write", "delete") for each in failing}):
+                for writes in sorted({each == "write" for each in failing}):
                     with suppress(StoreUnavailable):
                         await copies.probe(access, writes=writes)
             log.info("the store %s works again", store.name)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
 from timeball.client.errors import TooLarge
-from timeball.client.handlers.context import ExecutionCancelled, NonRetryable
+from timeball.client.handlers.context import MASKER_NOTE, ExecutionCancelled, NonRetryable
 from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.limits.soft_timeouts import soft_timeout_deferred
 from timeball.client.messages import (
@@ -60,6 +60,8 @@ class Transfers:
 
     def __init__(self, client: Client, keeper: LeaseKeeper, watch: StoreWatch) -> None:
         self.slots: dict[str, Seats] = {}
+        self.paused_runs: set[Lease] = set()
+        """The leases whose checkpoints wait for the store. They have no slots to bound them."""
         self._client = client
         self._keeper = keeper
         self._watch = watch
@@ -100,7 +102,7 @@ class Transfers:
         with self._keeper.timeout_paused(lease):
             context.delivery = await loaded(self._client, delivery, check)
             await self.slots[lease.queue].rejoin(lease)
-        context.notes.clear()  # a warning has created a masker, which does not know the values
+        context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
 
     async def upload(self, lease: Lease, report: Item) -> Item:
         """Return a report with references in place of its large values."""
@@ -130,11 +132,15 @@ class Transfers:
                 nonlocal is_aside
                 if held() and is_outage:
                     is_aside = True
+                    self.paused_runs.add(lease)
                     self._warn(lease)
                     self.slots[lease.queue].step_aside(lease)
 
             with keeper.timeout_paused(lease):
-                result = await persistently(self._client, partial(method, message), check)
+                try:
+                    result = await persistently(self._client, partial(method, message), check)
+                finally:
+                    self.paused_runs.discard(lease)
                 if is_aside:
                     await self.slots[lease.queue].rejoin(lease)
                 return result

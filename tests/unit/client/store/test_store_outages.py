@@ -25,9 +25,11 @@ from timeball.client import (
 )
 from timeball.client.messages import RateLimit
 from timeball.client.outbox.sender import Sender
+from timeball.client.store.access import Attempt, wait_in_loop
 from timeball.client.store.backends import Directory
 from timeball.client.store.objects import Store
 from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.client.transport.failover import Backoff
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 
 LARGE = "x" * 100_000
@@ -245,3 +247,69 @@ async def test_a_clean_up_with_a_short_keep_respects_that_of_the_uploader(store,
             await cluster.advance(seconds=seconds)
             deleted.append((await client.clean_store()).deleted)
         assert deleted == [0, 0, 1]
+
+
+async def test_a_worker_holds_a_bounded_number_of_checkpoints_for_the_store(store):
+    computed = []
+
+    def compute(number: int) -> str:
+        computed.append(number)
+        return LARGE
+
+    @task(retry=ONCE)
+    async def render(number: int) -> None:
+        await asyncio.sleep(1)
+        await current_execution().checkpoint("large", compute, number)
+
+    async with VirtualCluster(tasks=[render, small], temporary_store=False) as cluster:
+        client = cluster.client()
+        jobs = [await render.with_options(delay=SOON).submit(client, n) for n in range(90)]
+        await store.kill()
+        await cluster.advance(seconds=18)
+        assert len(computed) <= 60
+        assert await (await small.submit(client)).result(wait=SOON) == "done"
+        await store.start()
+        for job in jobs:
+            await job.result()
+        assert sorted(computed) == list(range(90))
+
+
+async def test_a_worker_that_may_not_delete_neither_litters_nor_reports_it(store, monkeypatch):
+    def refuse(*_):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(Directory, "delete", refuse)
+    monkeypatch.setattr(Backoff, "draw_ms", lambda *_: 100)
+    async with VirtualCluster(tasks=[work], temporary_store=False) as cluster:
+        await cluster.advance(seconds=20)
+        assert failing_workers(cluster) == {}
+        assert len(objects_in(store.url)) == 1
+
+
+async def test_waiting_for_a_request_that_hangs_takes_no_more_memory_over_time():
+    attempt = Attempt(lambda _: None)
+    for _ in range(5):
+        await wait_in_loop([attempt], 0)
+    assert len(attempt.future._done_callbacks) == 1
+    attempt.run()
+    await wait_in_loop([attempt], 3_600_000)
+
+
+async def test_a_run_that_loads_values_still_knows_that_it_follows_a_crash(store):
+    @task
+    async def limited(text: str) -> None:
+        run = current_execution()
+
+        async def step() -> None:
+            if run.attempt == 1:
+                run.lose("its worker has died")
+
+        async with asyncio.timeout(45):
+            await run.checkpoint("first", step)
+
+    async with VirtualCluster(tasks=[limited], temporary_store=False) as cluster:
+        client = cluster.client()
+        job = await limited.submit(client, LARGE)
+        await job.result()
+        [warning] = (await client.execution(job.id)).warnings
+        assert "starts over" in warning
