@@ -247,13 +247,14 @@ async def test_bytes_arrive_equal_whether_or_not_they_travel_in_base64(store):
 
 async def test_small_values_cause_no_request_for_the_store_and_large_ones_no_thread(monkeypatch):
     async with VirtualCluster(tasks=[echo, collect]) as cluster:
-        client, before = cluster.client(), set(threading.enumerate())
+        client = cluster.client()
         with monkeypatch.context() as patch:
             patch.setattr(StoreCalls, "_store_info", None)
             job = await collect.submit(client, [10])
             await job.send_message("notes", "!")
             assert await job.result() == "0000000000!"
             await cluster.advance(days=1)
+        before = set(threading.enumerate())  # a checkpoint's function may have started one
         assert await (await echo.submit(client, HUGE)).result() == HUGE
         assert set(threading.enumerate()) <= before
 
