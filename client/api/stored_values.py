@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import logging
 import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -37,6 +38,8 @@ from timeball.client.store.sweep import StoreCleaned, Sweep
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, Lane, encode, encode_request, pausing
 
+log = logging.getLogger("timeball.client")
+
 T = TypeVar("T")
 View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.ParentResult)
 Item = TypeVar("Item", bound=messages.Request)
@@ -57,6 +60,7 @@ class StoreCalls(BaseClient):
     """How long a request with references may take, so that their objects outlast it."""
     _is_blocking = False
     """Whether a `SyncClient` steps it, so that it must not suspend."""
+    _has_compared_store = False
     _lacks_store = False
     """Whether the cluster has said that it has no default store."""
     _on_store: Callable[[Store], None] | None = None
@@ -204,6 +208,7 @@ class StoreCalls(BaseClient):
         self._max_request_ms = store.keep_ms // 2
         found = Extraction(moves=True, escapes=escapes)
         access = self._access(store, self._limits(by_ms))
+        await self._warn_if_foreign(access, info)
         changed = await access.compute(partial(found.request, fields))
         for digest, data in found.objects.items():
             try:
@@ -213,10 +218,22 @@ class StoreCalls(BaseClient):
             self._usable_until[digest] = began_ms + until_ms - info.now_ms - store.keep_ms // 4
             self._usable_until.move_to_end(digest)
         if not all(map(self._is_recent, found.objects)):
-            raise errors.Unavailable(f"an upload to {store.name} took too long: raise its `keep`")
+            raise errors.Unavailable(f"an upload to {store.name} took longer than `keep` allows")
         while len(self._usable_until) > _MAX_REMEMBERED:
             self._usable_until.popitem(last=False)
         return changed
+
+    async def _warn_if_foreign(self, access: StoreAccess, info: messages.StoreInfo) -> None:
+        """It is no error, because the workers of a new app may not have started yet."""
+        if info.ids and not self._has_compared_store:
+            is_foreign = set(info.ids).isdisjoint(await copies.ids_of(access))
+            self._has_compared_store = True
+            if is_foreign:
+                log.warning(
+                    "no worker of this cluster has used the store %s, so jobs with large values "
+                    "will probably fail: give this process the store of its workers",
+                    access.store.name,
+                )
 
     async def _store_for(
         self, field: str, size: int, by_ms: int | None = None
@@ -332,4 +349,4 @@ async def persistently(
             client._store_health.warn(error, client._policy.now_ms())
         await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
         failures += 1
-        check(False)
+        check(bool(client._store_health.problems))

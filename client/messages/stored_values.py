@@ -62,6 +62,11 @@ def describe_reference(reference: dict[str, Any]) -> str:
     return f"<stored, {kib:.0f} KiB>" if kib < 1_024 else f"<stored, {kib / 1_024:.1f} MiB>"
 
 
+def outage_warning(store: str) -> str:
+    """Return the warning of an execution that waits for a store."""
+    return f"delayed by an outage of the object store {store}"
+
+
 class StoreInfo(Answer, frozen=True, kw_only=True):
     """What a client needs to name an object in the store."""
 
@@ -70,6 +75,8 @@ class StoreInfo(Answer, frozen=True, kw_only=True):
     now_ms: int
     directory: str = ""
     """The default store of a development or test cluster."""
+    ids: tuple[str, ...] = ()
+    """Those of the stores that workers use in the caller's queues; none if there are over 16."""
 
 
 class StoredPrefixes(Request, frozen=True):
@@ -105,6 +112,8 @@ class StoreClaim(Request, frozen=True):
         list[Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]], Meta(min_length=1, max_length=16)
     ]
     users: Annotated[list[StoreUser], Meta(max_length=1_000)]
+    records: bool = True
+    """If False, the cluster only says what it has recorded."""
 
 
 class StoreUse(Answer, frozen=True):

@@ -352,10 +352,14 @@ class ServedQueue(Request, frozen=True, kw_only=True):
 
 
 class StoreProblem(Request, frozen=True):
-    """The name of an object store that a worker cannot use at present, and the error."""
+    """The name of an object store that a worker cannot use at present, and the error.
+
+    The executions of the leases in `waiting` get a warning that names the store.
+    """
 
     store: Annotated[str, Meta(max_length=255)]
     detail: Annotated[str, Meta(max_length=1_000)]
+    waiting: Annotated[tuple[Hold, ...], Meta(max_length=MAX_BATCH)] = ()
 
 
 class WorkerDescription(Request, frozen=True, kw_only=True, omit_defaults=True):

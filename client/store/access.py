@@ -29,7 +29,7 @@ from timeball.client.transport.scopes import PerProcess
 log = logging.getLogger("timeball.client")
 
 T = TypeVar("T")
-Operation = Literal["list", "read", "write", "delete"]
+Operation = Literal["list", "read", "write", "delete", "verify"]
 
 STALL_MS = 5_000
 """An attempt without progress is stalled after this long; an upload gets more for its size."""

@@ -107,13 +107,14 @@ async def _copies(access: StoreAccess, digest: bytes) -> list[Entry]:
 
 async def ids_of(access: StoreAccess) -> list[str]:
     """Return the ids of the store. Workers that have started at once may each have given it one."""
-    for _ in range(2):
-        if ids := [
-            found[1] for found in map(_ID.fullmatch, await access.keys(_ID_FOLDER)) if found
-        ]:
-            return ids
-        await access.put(lambda: f"{_ID_FOLDER}/{secrets.token_hex(16)}", EMPTY)
-    raise StoredValueLost(f"the store {access.store.name} does not list what is written to it")
+    return [found[1] for found in map(_ID.fullmatch, await access.keys(_ID_FOLDER)) if found]
+
+
+async def add_id(access: StoreAccess) -> str:
+    """Give the store an id, and return it."""
+    new_id = secrets.token_hex(16)
+    await access.put(lambda: f"{_ID_FOLDER}/{new_id}", EMPTY)
+    return new_id
 
 
 async def probe(access: StoreAccess, *, writes: bool) -> None:

@@ -12,7 +12,7 @@ import functools
 import importlib.metadata
 import logging
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from timeball.client.api.client import Client
@@ -37,7 +37,13 @@ SIGN_OFF_MS = 500
 class Registration:
     """The entry of one worker."""
 
-    def __init__(self, client: Client, name: str, queues: Sequence[ServedQueue]) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        queues: Sequence[ServedQueue],
+        store_problem: Callable[[], StoreProblem | None] = lambda: None,
+    ) -> None:
         self.interval_ms = DESCRIBE_MS
         self.timeout_ms: int | None = None
         self.problem = "connecting to the cluster"
@@ -47,13 +53,12 @@ class Registration:
         self._queues = queues[:MAX_SERVED_QUEUES]
         self._host, self._version = socket.gethostname(), _client_version()
         self._listed = False
-        self._store_problem: StoreProblem | None = None
+        self._store_problem = store_problem
         self._store_field = NewerField("store_problem")
         self._changed = asyncio.Event()
 
-    def report_store(self, problem: StoreProblem | None) -> None:
-        """Describe the worker again, because its store has begun or ceased to fail."""
-        self._store_problem = problem
+    def repeat(self) -> None:
+        """Describe the worker again soon, because the problem of its store has changed."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -62,8 +67,8 @@ class Registration:
         while True:
             self._changed.clear()
             options, now_ms = limit.copy(), self._client._policy.now_ms()
-            if self._store_problem is not None and not self._store_field.is_omitted(now_ms):
-                options["store_problem"] = self._store_problem
+            if (problem := self._store_problem()) and not self._store_field.is_omitted(now_ms):
+                options["store_problem"] = problem
             try:
                 await self._client.describe_worker(
                     self._name, self._queues, host=self._host, version=self._version, **options

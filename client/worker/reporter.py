@@ -191,7 +191,7 @@ class Reporter:
         )
         self._large_results: set[Lease] = set()
         self._garbage_bytes = 0
-        self.uploads: set[asyncio.Task[None]] = set()
+        self.uploads: dict[asyncio.Task[None], Lease] = {}
         self._waiting_for_room = 0
         """Refused suspensions that will be sent again."""
         self.queues: Sequence[ReportQueue[Any]] = (
@@ -267,8 +267,15 @@ class Reporter:
             except TimeballError as error:
                 settled([lease], error)
 
-        self.uploads.add(task := asyncio.Task(upload()))
-        task.add_done_callback(self.uploads.discard)
+        self.uploads[task := asyncio.Task(upload())] = lease
+        task.add_done_callback(self.uploads.pop)
+
+    def release_uploads(self) -> None:
+        """Give up the outcomes that are not in the store yet, so that they use no attempt."""
+        for task, lease in self.uploads.items():
+            if task.cancel():
+                log.warning("%s will run again: its value is not stored", self._describe(lease))
+                self._releases.put(lease, lease.hold)
 
     def output(self, lease: Lease, has_failed: bool = False) -> str:
         """Return what is stored of an attempt's output."""

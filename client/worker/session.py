@@ -46,6 +46,8 @@ GRACE_MS = 10_000
 """How long running handlers may continue after a stop, by default."""
 REPORT_GRACE_MS = 5_000
 """How long a stopping worker waits for its last reports to be acknowledged."""
+RELEASE_GRACE_MS = 1_000
+"""The part of that which is left to release the executions whose uploads have not ended."""
 CANCEL_GRACE_MS = 1_000
 """How long an interrupted handler may take to clean up while its worker stops."""
 
@@ -132,7 +134,7 @@ class Session:
             ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
             for queue, served in queues.items()
         ]
-        self.registration = Registration(client, self._name, described)
+        self.registration = Registration(client, self._name, described, self._store.take_problem)
         self._store.on_change = self._store_changed
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
@@ -268,7 +270,7 @@ class Session:
         await self._declarer.run_queues(self._start_claiming)
 
     def _store_changed(self) -> None:
-        self.registration.report_store(self._store.problem)
+        self.registration.repeat()
         if self._reporter.uploads:  # they may have stopped the claims
             self._start_claiming()
 
@@ -306,6 +308,13 @@ class Session:
         def unacknowledged() -> int:
             return reporter.unacknowledged + len(self.interruptions.unsent)
 
+        if reporter.uploads:
+            upload_by_ms = report_by_ms - RELEASE_GRACE_MS
+            await self._wait_until(
+                lambda: not reporter.uploads, lambda: max(upload_by_ms, self._stop_by_ms)
+            )
+            reporter.release_uploads()
+            report_by_ms = max(report_by_ms, self._keeper.now_ms() + RELEASE_GRACE_MS)
         if not await self._wait_until(lambda: not unacknowledged(), lambda: report_by_ms):
             log.warning("%d reports were not acknowledged", unacknowledged())
 

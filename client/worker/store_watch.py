@@ -12,7 +12,15 @@ from timeball.client.api.client import Client
 from timeball.client.api.stored_values import persistently
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError, Unavailable
 from timeball.client.handlers.context import post
-from timeball.client.messages import StoreClaim, StoreProblem, StoreUser, StoreUses
+from timeball.client.messages import (
+    MAX_BATCH,
+    Hold,
+    StoreClaim,
+    StoreProblem,
+    StoreUse,
+    StoreUser,
+    StoreUses,
+)
 from timeball.client.older_servers import lacks_route
 from timeball.client.store import copies
 from timeball.client.store.access import Limits, StoreUnavailable
@@ -26,6 +34,8 @@ _FIRST_SWEEP_S = 60
 _PROBE_MS = 2_000
 _START_S = 2
 """Claims wait this long for the store to be verified. Uploads wait until it is."""
+_ASK_MS = 2_000
+"""An upload asks the cluster again after this long, because its record may have been reset."""
 _MAX_USERS = 1_000
 
 
@@ -37,67 +47,94 @@ class StoreWatch:
     ) -> None:
         """Raises ValueError if the setting is invalid."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called when the store has begun or ceased to fail."""
+        """Called when the store has begun or ceased to fail, or more leases wait for it."""
         self.failing_since_ms = 0
         self._client = client
         self._health = client._store_health
         self._users = list(users)[:_MAX_USERS]
         self._fail = fail
         self._store = configured_store()
+        self._is_configured = self._store is not None
+        """If not, it may be that of `timeball dev`, which the cluster does not record."""
+        self._ids: list[str] = []
+        self._asked_ms: int | None = None
+        self._waiting: dict[Hold, None] = {}
+        """Leases of which the cluster has yet to learn that they wait for the store."""
         self._is_verified = asyncio.Event()
         self._changed = asyncio.Event()
-        if self._store is None:  # that of `timeball dev` is the only one of its cluster
-            self._is_verified.set()
 
     @property
     def name(self) -> str:
         """The name of the store, once it is known."""
         return self._store.name if self._store else ""
 
-    @property
-    def problem(self) -> StoreProblem | None:
-        """What fails, if anything."""
+    def take_problem(self) -> StoreProblem | None:
+        """Return what fails, if anything, with the leases that have begun to wait."""
         detail = next(iter(self._health.problems.copy().values()), "")
-        return StoreProblem(self.name[:255], detail[:1_000]) if detail else None
+        waiting, self._waiting = tuple(self._waiting)[:MAX_BATCH], {}
+        return StoreProblem(self.name[:255], detail[:1_000], waiting) if detail else None
+
+    def note_waiting(self, hold: Hold) -> None:
+        """Have the execution of a lease say that it waits for the store."""
+        self._waiting[hold] = None
 
     @property
     def reads_fail(self) -> bool:
-        return not self._health.problems.keys().isdisjoint(("list", "read"))
+        return not self._health.problems.keys().isdisjoint(("list", "read", "verify"))
 
     @property
     def writes_fail(self) -> bool:
-        return not self._health.problems.keys().isdisjoint(("list", "write"))
+        return not self._health.problems.keys().isdisjoint(("list", "write", "verify"))
 
     async def started(self) -> None:
         """Wait a moment for the store to be verified, so that a wrong one costs no job a run."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_START_S):
-                await self._is_verified.wait()
+        if self._is_configured:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_START_S):
+                    await self._is_verified.wait()
+
+    async def check_id(self) -> None:
+        """Raise `StoreUnavailable` if the store has lost its id, as when a volume is unmounted."""
+        if self._ids and self._store is not None:
+            access = self._client._access(self._store, self._client._limits(None))
+            problem = ""
+            if set(self._ids).isdisjoint(await copies.ids_of(access)):
+                problem = f"the store {self.name} has lost its folder `id`: is its volume mounted?"
+            self._health.set("verify", problem)
+            if problem:
+                raise StoreUnavailable(problem)
 
     async def verify(self) -> None:
         """Ensure that the other workers of these apps and queues use this store too.
 
         Call it within `persistently`. If they do not, it stops the worker and raises `Unavailable`.
         """
-        client, store = self._client, self._store
-        if self._is_verified.is_set() or store is None:
+        await self.check_id()
+        client, now_ms = self._client, self._client._policy.now_ms()
+        if self._asked_ms is not None and now_ms < self._asked_ms + _ASK_MS:
             return
-        if await client._find_store() is store:  # a test cluster has its own
+        store = await client._find_store()
+        await asyncio.sleep(0)  # for `_use`
+        if store is not None and store is self._store:  # a test cluster has its own
             access = client._access(store, client._limits(None))
-            claim = StoreClaim(store.name[:255], (await copies.ids_of(access))[:16], self._users)
-            try:
-                call = HttpCall("POST", "/v1/store/uses", StoreUses, encode(claim), writes=False)
-                uses = (await client._call(call)).uses
-            except TimeballError as error:
-                if not (lacks_route(error) or isinstance(error, Conflict)):
-                    raise
-                uses = []  # a node runs an earlier release
-            others = [use for use in uses if use.id not in claim.ids]
+            self._ids = await copies.ids_of(access) or [await copies.add_id(access)]
+            others = [use for use in await self._recorded() if use.id not in self._ids]
             ids = await copies.ids_of(access) if others else []  # one may have just been added
             for use in [use for use in others if use.id not in ids][:1]:
                 self._fail(InvalidRequest(_mismatch(store, use.store, use.queue)))
                 raise Unavailable(f"nothing is uploaded to {store.name}")
+        self._asked_ms = now_ms
         self._is_verified.set()
+
+    async def _recorded(self) -> list[StoreUse]:
+        claim = StoreClaim(self.name[:255], self._ids[:16], self._users, self._is_configured)
+        call = HttpCall("POST", "/v1/store/uses", StoreUses, encode(claim), writes=False)
+        try:
+            return (await self._client._call(call)).uses
+        except TimeballError as error:
+            if lacks_route(error) or isinstance(error, Conflict):  # a node runs an earlier release
+                return []
+            raise
 
     async def run(self) -> None:
         """Run until cancelled. No failure of the store stops the worker."""
@@ -140,6 +177,11 @@ class StoreWatch:
                 for writes in sorted({each == "write" for each in failing}):
                     with suppress(StoreUnavailable):
                         await copies.probe(access, writes=writes)
+                if "verify" in failing:
+                    with suppress(StoreUnavailable):
+                        await self.check_id()
+                if self._waiting:
+                    self.on_change()
             log.info("the store %s works again", store.name)
             self.failing_since_ms = 0
             self.on_change()

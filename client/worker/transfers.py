@@ -28,6 +28,7 @@ from timeball.client.messages import (
     Delivery,
     Request,
     is_reference,
+    outage_warning,
     stored_size,
 )
 from timeball.client.sensitive import arguments_in
@@ -100,6 +101,7 @@ class Transfers:
         except TooLarge as error:
             raise NonRetryable(error.detail) from None
         with self._keeper.timeout_paused(lease):
+            await persistently(self._client, self._watch.check_id, check)
             context.delivery = await loaded(self._client, delivery, check)
             await self.slots[lease.queue].rejoin(lease)
         context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
@@ -156,14 +158,20 @@ class Transfers:
         if result.checkpoint is None or not is_reference(result.checkpoint.value):
             return result
         _count(held(), stored_size(result.checkpoint.value))
-        return await transfer(self._client._load_checkpoint, result)
+        return await transfer(self._load_checkpoint, result)
 
     async def _with_stored(self, item: Item) -> Item:
         await self._watch.verify()
         return await self._client._with_stored(item)
 
+    async def _load_checkpoint(self, result: CheckpointResult) -> CheckpointResult:
+        await self._watch.check_id()
+        return await self._client._load_checkpoint(result)
+
     def _warn(self, lease: Lease) -> None:
-        lease.context.warn(f"delayed by an outage of the object store {self._watch.name}")
+        if (text := outage_warning(self._watch.name)) not in (lease.context.warnings or ()):
+            lease.context.warn(text)
+            self._watch.note_waiting(lease.hold)
 
     def _delay(self) -> timedelta:
         since_ms = self._watch.failing_since_ms

@@ -31,6 +31,8 @@ from timeball.cluster.state.schema.results import ChangeStatus
 
 endpoints = Endpoints("store")
 
+_MAX_LISTED_IDS = 16
+
 
 @endpoints.get(
     "/v1/store",
@@ -46,10 +48,12 @@ async def get_store(call: ApiCall) -> messages.StoreInfo:
     await services.wait_until_caught_up()
     services.require_level(feature_levels.LARGE_VALUES, "an object store")
     directory = (services.settings.path.parent / DEVELOPMENT_STORE).absolute()
+    ids = {use.id for use in services.state.store_uses.values() if call.may_use(use.queue)}
     return messages.StoreInfo(
         cluster=_cluster_id(services),
         now_ms=services.now_ms(),
         directory=str(directory) if directory.is_dir() else "",
+        ids=tuple(sorted(ids)) if len(ids) <= _MAX_LISTED_IDS else (),
     )
 
 
@@ -73,7 +77,7 @@ async def use_store(call: ApiCall) -> messages.StoreUses:
     await services.confirm_current()
     known, users = services.state.store_uses, [(user.queue, user.app) for user in body.users]
     new = [StoreUse(*user, body.ids[0], body.store) for user in users if user not in known]
-    if new and all(known[user].id in body.ids for user in users if user in known):
+    if body.records and new and all(known[user].id in body.ids for user in users if user in known):
         await services.propose(UseStores(new))
     return _render_uses(filter(None, map(services.state.store_uses.get, users)))
 

@@ -15,6 +15,7 @@ from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
+from timeball.cluster.api.endpoints.reports import annotate
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
@@ -165,14 +166,19 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
     for place, served in enumerate(body.queues):
         call.require_access(served.queue)
         call.services.require_queue(served.queue, f"queues[{place}].")
-    registry = call.services.dispatcher.workers()
+    registry, problem = call.services.dispatcher.workers(), body.store_problem
     for served in body.queues:
         tasks = task_set(served.tasks) if served.tasks else None
         entry = registry.serves(name, served.queue, tasks, 0)
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
-        problem = body.store_problem
         registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
+    if problem is not None:
+        warnings = (messages.outage_warning(problem.store),)
+        held = [
+            messages.Success(x.execution_id, x.token, warnings=warnings) for x in problem.waiting
+        ]
+        annotate(call, [(report.execution_id, report) for report in held])
     state = call.services.state
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (

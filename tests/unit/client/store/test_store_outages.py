@@ -75,8 +75,8 @@ async def test_small_jobs_go_on_while_large_ones_wait_for_the_store(store, large
         [finding] = [each for each in (await client.findings()).findings if name in each.title]
         assert "Not a directory" in finding.detail
         assert failing_workers(cluster) == {name: 1}
-        if large != "checkpoint":  # the last of these were postponed
-            assert name in (await client.execution(jobs[-1].id)).warnings[0]
+        for job in (jobs[0], jobs[-1]):
+            assert name in (await client.execution(job.id)).warnings[0]
 
         await store.start()
         assert len({await job.result() for job in jobs}) == 1
@@ -175,6 +175,58 @@ async def test_a_worker_with_another_store_stops_before_it_runs_a_job(store, mon
         assert await run_with(other, [App("mail").task(work.function, name="mail")]) == LARGE
         assert len((await client.reset_stores()).uses) == 2
         assert await run_with(other) == LARGE
+
+
+async def test_jobs_wait_while_the_volume_of_a_running_worker_is_unmounted(store):
+    async with VirtualCluster(tasks=[work], temporary_store=False) as cluster:
+        client, later = cluster.client(), work.with_options(delay=SOON)
+        jobs = [await later.submit(client, LARGE), await later.submit(client, "y", "result")]
+        store.root.rename(volume := store.root.with_name("volume"))
+        store.root.mkdir()
+        await cluster.advance(seconds=20)
+        assert "is its volume mounted?" in (await client.findings()).findings[0].detail
+        volume.replace(store.root)
+        assert [await job.result() for job in jobs] == [len(LARGE), "y" * 100_000]
+
+
+async def test_a_running_worker_notices_that_its_queue_has_got_another_store(store, monkeypatch):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client, old = cluster.client(), Worker(cluster.client(), tasks=[work])
+        old.start()
+        await cluster.advance(seconds=5)
+        await client.reset_stores()
+        with monkeypatch.context() as patch:
+            patch.setenv("TIMEBALL_STORE", str(store.root.with_name("other")))
+            async with Worker(cluster.client(), tasks=[work]):
+                await cluster.advance(seconds=1)
+        job = await work.submit(client, "x", "result")
+        await cluster.advance(seconds=20)
+        with pytest.raises(InvalidRequest, match="nobody could read its results"):
+            await old.stop()
+        assert ((await client.execution(job.id)).state, objects_in(store.url)) == ("scheduled", [])
+
+
+async def test_a_submitter_with_another_store_is_warned(store, monkeypatch, caplog):
+    async with VirtualCluster(tasks=[work], temporary_store=False) as cluster:
+        await cluster.advance(seconds=1)
+        await work.submit(cluster.client(), LARGE)
+        assert "no worker of this cluster has used" not in caplog.text
+        monkeypatch.setenv("TIMEBALL_STORE", str(store.root.with_name("other")))
+        await cluster.client().create(queue="other", payload=LARGE)
+        assert "no worker of this cluster has used" in caplog.text
+
+
+async def test_a_worker_that_stops_during_an_outage_uses_up_no_attempt(store):
+    async with VirtualCluster(temporary_store=False) as cluster:
+        async with Worker(cluster.client(), tasks=[work]):
+            await cluster.advance(seconds=1)
+            await store.kill()
+            job = await work.submit(cluster.client(), "x", "result")
+            await cluster.advance(seconds=3)
+        await cluster.advance(seconds=15)
+        await store.start()
+        async with Worker(cluster.client(), tasks=[work]):
+            assert await job.result() == LARGE
 
 
 @pytest.mark.parametrize("mode", [0o2770, 0o777, 0o1777])
