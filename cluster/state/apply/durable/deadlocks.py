@@ -1,8 +1,8 @@
 """Fails the calls that would wait for ever, because holders of keys wait for each other.
 
 An execution is *stuck* if it waits only for children that are stuck, or if stuck holders have all
-the places of its concurrency key. Such a cycle closes when an execution suspends, so that one is
-chosen: its calls fail, and their children are cancelled.
+the places of its concurrency key. Such a cycle closes when an execution suspends or its lease
+becomes idle, so that one is chosen: its calls fail, and their children are cancelled.
 """
 
 from __future__ import annotations
@@ -29,18 +29,28 @@ _DEADLOCKED: Final = AttemptError(
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
-    """Check an execution that has just suspended."""
+    """Check an execution that has just suspended or become idle."""
     if not (
         store.durable.keys.has_holders and _Search(store, execution).has_stuck_calls(execution)
     ):
         return
     table = tables.table_of(store, execution)
-    names = list(table.waiting_for)
+    names = _waits_of(execution)
     endings.abandon(store, [table.children[name] for name in names], ())
     streams.discard_calls(store, execution, names)
     for name in names:
         failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=_DEADLOCKED)
         tables.settle(store, execution, failed)
+
+
+def _waits_of(execution: Execution) -> list[str]:
+    """The log does not say what an idle lease waits for, so all that is pending counts."""
+    table = execution.table
+    if table is None:
+        return []
+    if not execution.is_idle:
+        return list(table.waiting_for)
+    return [x.name for x in table.checkpoints.values() if x.status is CheckpointStatus.PENDING]
 
 
 class _Search:
@@ -53,10 +63,10 @@ class _Search:
         self._steps = self._depth = 0
 
     def has_stuck_calls(self, execution: Execution) -> bool:
-        table = execution.table
-        if table is None or not table.waiting_for:
+        table, names = execution.table, _waits_of(execution)
+        if table is None or not names:
             return False
-        for name in table.waiting_for:
+        for name in names:
             job_id = table.children.get(name)
             if job_id is None or not self._is_stuck(endings.child_of(self._store, job_id)):
                 return False
@@ -76,7 +86,9 @@ class _Search:
         )
 
     def _is_stuck(self, execution: Execution | None) -> bool:
-        if execution is None or execution.state is not ExecutionState.SCHEDULED:
+        if execution is None:
+            return False
+        if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
             return False
         if execution in self._assumed:
             return True
@@ -87,7 +99,9 @@ class _Search:
         count = len(self._assumed)
         self._assumed[execution] = None
         self._depth += 1
-        is_stuck = self.has_stuck_calls(execution) or self._has_stuck_key(execution)
+        is_stuck = self.has_stuck_calls(execution) or (
+            not execution.is_idle and self._has_stuck_key(execution)
+        )
         self._depth -= 1
         while not is_stuck and len(self._assumed) > count:
             self._assumed.popitem()

@@ -9,6 +9,7 @@ against claims but not against others that return, so a backlog cannot keep it w
 
 from __future__ import annotations
 
+from timeball.cluster.state.apply.durable.deadlocks import fail_deadlocked_calls
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.indexes.key_holders import key_right
@@ -27,6 +28,8 @@ def change(store: Store, execution: Execution, wanted: Activity) -> Activity:
         set_activity(store, execution, Activity.IDLE)
         wanted = _admitted_as(store, execution)
     set_activity(store, execution, wanted)
+    if wanted is Activity.IDLE:
+        fail_deadlocked_calls(store, execution)
     store.touched.append(execution)
     return wanted
 

@@ -1,6 +1,7 @@
 """Progress renews a durable task's attempts, and a task can hold its concurrency key."""
 
 import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -160,3 +161,35 @@ async def test_one_of_the_holders_that_wait_for_each_other_fails(
     async with Worker(client, tasks=[transfer, forward, credit], concurrency=10):
         errors = [await job.result(wait_ms=timedelta(minutes=10)) for job in jobs]
     assert ["take keys in one order" in error for error in errors if error] == [True] * failures
+
+
+@pytest.mark.parametrize("idle", ["a", "b", "ab"])
+@pytest.mark.parametrize("has_limit", [False, True])
+async def test_a_cycle_through_a_holder_that_cannot_suspend_ends(cluster, idle, has_limit):
+    @task
+    async def credit() -> None:
+        pass
+
+    @task(hold_key=True)
+    async def transfer(source: str, to: str) -> str:
+        run = current_execution()
+        await run.sleep("pause", timedelta(seconds=10))
+        await run.sleep("in turn", timedelta(seconds=5 if source == "a" else 10))
+        call = run.call("credit", credit.with_options(concurrency_key=to).step())
+        try:
+            async with run.timeout("credit", timedelta(seconds=20)) if has_limit else nullcontext():
+                await (next(asyncio.as_completed([call])) if source in idle else call)
+        except (ChildFailed, TimeoutError) as error:
+            return str(error)
+        return ""
+
+    client = cluster.client()
+    await client.update_queue("default", max_concurrency_per_key=1)
+    jobs = [
+        await transfer.with_options(concurrency_key=source).submit(client, source, to)
+        for source, to in ("ab", "ba")
+    ]
+    async with Worker(client, tasks=[transfer, credit], concurrency=10):
+        errors = [await job.result(wait_ms=timedelta(minutes=1)) for job in jobs]
+    (error,) = filter(None, errors)
+    assert ("has expired" if has_limit else "take keys in one order") in error
