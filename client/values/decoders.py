@@ -59,10 +59,14 @@ def needs_only_msgspec(kind: Any) -> bool:
 
 
 class Decoders:
-    """Builds the decoders of one annotation and its parts."""
+    """Builds the decoders of one annotation and its parts.
 
-    def __init__(self, *, with_pydantic: bool = True) -> None:
+    With `keeps_plain`, a union does not convert a value that one of its members accepts as it is.
+    """
+
+    def __init__(self, *, with_pydantic: bool = True, keeps_plain: bool = False) -> None:
         self._with_pydantic = with_pydantic
+        self._keeps_plain = keeps_plain
         self.dumpers: list[tuple[Any, pydantic_models.Convert]] = []
         """The parts that only Pydantic can encode, each with the function that does."""
         self.choices: dict[str, type] = {}
@@ -76,8 +80,18 @@ class Decoders:
                 return lambda plain: built[0](plain)
         built = []
         self._built.append((kind, built))  # first, because a type may contain itself
-        built.append(self._compose(expand(kind), kind))
-        return built[0]
+        decode = self._compose(expand(kind), kind)
+        if self._keeps_plain and len(members(kind)) > 1 and not needs_only_msgspec(kind):
+            decode = partial(_plain_or, members(kind), self._decoders_of_members(kind), decode)
+        built.append(decode)
+        return decode
+
+    def _decoders_of_members(self, kind: Any) -> list[Decoder]:
+        decoders = []
+        for each in members(kind):
+            with suppress(TypeError):  # Pydantic decodes it only within its union
+                decoders.append(self.build(each))
+        return decoders
 
     def _compose(self, kind: Any, written: Any) -> Decoder:
         """`written` is the annotation before `expand`. Only an alias can resolve its own name."""
@@ -266,6 +280,27 @@ def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
         names = one_of(name for name, _ in decoders)
         raise ValueError(f"expected {names} ({'; '.join(faults)[:300]})")
     return fitting[0]
+
+
+def _plain_or(kinds: list[Any], of_members: list[Decoder], decode: Decoder, plain: Any) -> Any:
+    if type(plain) in kinds:
+        return plain
+    for each in of_members:
+        with suppress(ValueError):
+            if is_unchanged(each(plain), plain):
+                return plain
+    return decode(plain)
+
+
+def is_unchanged(value: Any, plain: Any) -> bool:
+    """Return whether decoding has converted nothing, except for an integer to a float."""
+    if type(value) is not type(plain):
+        return type(value) is float and type(plain) is int
+    if type(plain) is dict:
+        return value.keys() == plain.keys() and all(is_unchanged(value[k], plain[k]) for k in plain)
+    if type(plain) is list:
+        return len(value) == len(plain) and all(map(is_unchanged, value, plain))
+    return value is plain or bool(value == plain)
 
 
 def _unordered(plain: Any) -> str:

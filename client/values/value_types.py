@@ -28,7 +28,12 @@ from timeball.client.values.annotations import (
     parts,
     resolve,
 )
-from timeball.client.values.decoders import Decoders, has_other_keys, needs_only_msgspec
+from timeball.client.values.decoders import (
+    Decoders,
+    has_other_keys,
+    is_unchanged,
+    needs_only_msgspec,
+)
 from timeball.client.values.plain import REMEDY, apply_hints, dumped, find_hints, to_plain
 from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
@@ -75,6 +80,22 @@ class ValueType:
         """Whether decoding by this type never converts a value, as with `list[str]`."""
         kinds = [get_origin(kind) or kind for kind in map(expand, parts(self.kind))]
         return not has_other_keys(self.kind) and all(kind in _JSON for kind in kinds)
+
+    @functools.cached_property
+    def keeping_plain(self) -> ValueType:
+        """This type for a value whose sender did not know it, and so could not choose in unions."""
+        kind = copy.copy(self)
+        kind.decode = Decoders(keeps_plain=True).build(self.kind)
+        return kind
+
+    @functools.cached_property
+    def by_key(self) -> dict[str, ValueType]:
+        """This type and the members of its union, one of which a sender may have used."""
+        kinds = []
+        for each in members(self.kind):
+            with suppress(TypeError):  # Pydantic decodes it only within its union
+                kinds.append(value_type(each))
+        return {each.key: each for each in (*kinds, self)}
 
     def encode(self, value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
         """Return a value as it travels. Raises `Altered`, or `TooLarge` for `field`."""
@@ -291,7 +312,15 @@ def decode_message(kind: ValueType, stored: Any) -> Any:
     plain, types = split_result(stored)
     if types is not None and types.altered and kind.kind is Any:
         raise ValueError(f"{types.altered}, which would arrive as plain data; pass its type")
-    if types is not None and types.actual_type in ("", kind.key):
+    if types is None or not types.altered:
+        kind = kind.keeping_plain
+        if types is not None and not kind.needs_only_msgspec:
+            with suppress(ValueError, TypeError):  # then it needs a conversion
+                if is_unchanged(kind.decode(sent := decode_result(ANY, plain, types)), sent):
+                    return sent
+    else:
+        kind = kind.by_key.get(types.actual_type, kind)
+    if types is not None and (types.actual_type in ("", kind.key) or kind.choices):
         with suppress(ValueError):  # the annotation may give the value another shape
             return decode_result(kind, plain, types)
     return kind.decode_stored(plain)

@@ -277,6 +277,36 @@ async def test_a_numpy_value_arrives_as_the_annotated_type(annotation, value, ex
         assert repr(arrived) == repr(expected), place
 
 
+@pytest.mark.parametrize(
+    ("annotation", "values"),
+    [
+        (Wallet | str, ["hello", Wallet("hello")]),
+        (Wallet | float, [3, 3.5, Wallet(3)]),
+        (list[Wallet | date | str], [["2030-01-02", date(2030, 1, 2), Wallet("a")]]),
+        (list[Wallet] | list[str], [["a"], [Wallet("a")]]),
+        (Wallet | tuple[int, int] | set[int], [(1, 2), {1}, Wallet([2, 1])]),
+        (np.bool_ | np.float32 | int, [1]),
+        (HttpUrl | str, ["http://a", HttpUrl("http://a/b")]),
+        (IPv4Address | int, [3, IPv4Address(3)]),
+    ],
+    ids=short,
+)
+async def test_a_union_keeps_a_value_whose_sender_gave_no_type(annotation, values):
+    async def echo() -> str:
+        run = current_execution()
+        for value in values:
+            run.write("items", value)
+        return repr([await run.receive("message", annotation) for _ in values])
+
+    task = App("unions").task(echo)
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[task]):
+        job = await task.submit(client)
+        for value in values:
+            await job.send_message("message", value)
+        assert await job.result() == repr(values)
+        assert repr([each async for each in job.stream("items", annotation)]) == repr(values)
+
+
 async def test_the_messages_of_an_agent_arrive_equal():
     agent = Agent(ScriptedModel())
     agent.tool_plain(name="weather")(lambda: Weather(day=date(2030, 1, 2)))
