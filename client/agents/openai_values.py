@@ -5,12 +5,16 @@ The first run continues from the stored form too, so it sees the same values as 
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import functools
 import itertools
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
+from datetime import datetime, timezone
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from agents import (
     GuardrailFunctionOutput,
@@ -146,7 +150,10 @@ def dump_value(value: Any) -> Any:
     with suppress(Exception):  # the class may be local, or have any validators
         name = f"{kind.__module__}:{kind.__qualname__}"
         data = _adapter(_class_named(name)).dump_python(value, mode="json", by_alias=True)
-        if repr(load_value(stored := {"@class": name, "value": data})) == repr(value):
+        stored = {"@class": name, "value": data}
+        if zones := _dump_zones(value):
+            stored["zones"] = zones
+        if repr(load_value(stored)) == repr(value):
             return stored
     return {"@text": str(value), "repr": repr(value)}
 
@@ -164,7 +171,8 @@ def load_value(stored: Any) -> Any:
             return ToolGuardrailFunctionOutput(**load_value(fields))
         case {"@class": name, "value": data}:
             try:
-                return _adapter(_class_named(name)).validate_python(data, strict=False)
+                value = _adapter(_class_named(name)).validate_python(data, strict=False)
+                return _with_zones(value, stored["zones"]) if "zones" in stored else value
             except (KeyError, AttributeError, ValueError):  # a deploy has changed the class
                 return data
         case {"@text": text, "repr": representation}:
@@ -176,6 +184,43 @@ def load_value(stored: Any) -> Any:
         case list():
             return [load_value(each) for each in stored]
     return stored
+
+
+def _dump_zones(value: Any) -> dict[str, dict[str, str]]:
+    """Return the time zones in a value by their offsets, which are all that Pydantic stores."""
+    zones = {}
+    for moment in _datetimes_in(value):
+        if isinstance(zone := moment.tzinfo, ZoneInfo):
+            zones[f"{moment:%z}"] = {"key": zone.key}
+        elif isinstance(zone, timezone):
+            is_named = repr(zone) != repr(timezone(zone.utcoffset(None)))
+            zones[f"{moment:%z}"] = {"name": zone.tzname(None)} if is_named else {}
+    return zones
+
+
+def _with_zones(value: Any, zones: dict[str, dict[str, str]]) -> Any:
+    """Return a copy of a value whose datetimes have the zones from `_dump_zones`."""
+    replacements = {}
+    for moment in _datetimes_in(value):
+        if (offset := moment.utcoffset()) is not None and f"{moment:%z}" in zones:
+            stored = zones[f"{moment:%z}"]
+            zone = ZoneInfo(stored["key"]) if "key" in stored else timezone(offset, **stored)
+            replacements[id(moment)] = moment.astimezone(zone)
+    return copy.deepcopy(value, memo=replacements)
+
+
+def _datetimes_in(value: Any) -> Iterator[datetime]:
+    if isinstance(value, datetime):
+        yield value
+    elif isinstance(value, BaseModel):
+        yield from _datetimes_in(vars(value))
+    elif dataclasses.is_dataclass(value):
+        yield from _datetimes_in([getattr(value, each.name) for each in dataclasses.fields(value)])
+    elif isinstance(value, dict):
+        yield from _datetimes_in(list(value.items()))
+    elif isinstance(value, list | tuple | set | frozenset):
+        for each in value:
+            yield from _datetimes_in(each)
 
 
 def _class_named(name: str) -> type:

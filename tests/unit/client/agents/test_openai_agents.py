@@ -6,7 +6,9 @@ import re
 import socket
 import threading
 from collections import Counter
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import agents
 import pytest
@@ -31,6 +33,16 @@ HOUR = timedelta(hours=1)
 
 class Finding(BaseModel):
     text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Scan:
+    at: datetime
+
+
+class Parcel(BaseModel):
+    sent: datetime
+    scans: dict[str, list[Scan]]
 
 
 @pytest.fixture(autouse=True)
@@ -514,20 +526,40 @@ def test_a_stored_result_shows_the_same_text(value):
     assert str(openai_values.load_value(stored)) == str(value)
 
 
-def test_the_code_of_the_guide_works(jobs, model, search, effects):
+@pytest.mark.parametrize(
+    "at",
+    [
+        datetime(2030, 1, 1, tzinfo=UTC),
+        datetime(2030, 1, 1, tzinfo=timezone(-HOUR)),
+        datetime(2030, 1, 1, tzinfo=timezone(HOUR, "CET")),
+        datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
+        Parcel(sent="2030-01-01T00:00:00Z", scans={}).sent,
+    ],
+)
+def test_a_stored_result_with_a_time_zone_keeps_its_class_and_its_text(at):
+    for value in (at, Scan(at), Parcel(sent=at, scans={"depot": [Scan(at)]})):
+        loaded = openai_values.load_value(json.loads(json.dumps(openai_values.dump_value(value))))
+        assert (type(loaded), repr(loaded)) == (type(value), repr(value))
+
+
+def test_the_code_of_the_guide_works(jobs, model, search, effects, capsys):
     section = (ROOT / "docs/guides/agents.md").read_text().split("\n## OpenAI Agents SDK")[1]
     names = {"__name__": __name__}
     for code in re.findall(r"```python\n(.*?)```", section.split("\n## ")[0], re.DOTALL):
         exec(code, names)
     search.needs_approval = True
     names["agent"].model, names["agent"].tools = model_at(model.url), [search]
-    model.script += [Say(calls=[Call("search", {"query": "tea"})]), Say("Done.")]
+    both = [Call("search", {"query": query}, id=query * 200) for query in ("rum", "tea")]
+    model.script += [Say(calls=both), Say("Done.")]
 
     async def ask():
         return await names["support_with_approvals"].function("Help me.")
 
     assert jobs.start(ask) == "suspended"
-    jobs.send("approve search", True)
+    asked = re.findall(r"(approval \d+): .*(rum|tea)", capsys.readouterr().out)
+    assert len(asked) == 2
+    for message, query in reversed(asked):  # the second call is answered first
+        jobs.send(message, query == "tea")
     assert (jobs.finish(), effects) == (model.texts[-1], ["tea"])
 
 
