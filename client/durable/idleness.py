@@ -9,6 +9,7 @@ runs the function of a checkpoint. Work outside checkpoints simply goes on.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +20,7 @@ from timeball.client.durable.decision import Decision
 from timeball.client.durable.writers import Writer
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.limits.soft_timeouts import IDLE_UNTIL_NOTE
 from timeball.client.messages import (
     MAX_WATCHED,
     WATCH_CHECKPOINT,
@@ -95,6 +97,7 @@ class Idleness:
                 activity = "active"
             elif self.is_idle or not (self.has_worked or self._is_busy()):
                 activity, self.is_idle = "idle", True
+                self._context.notes[IDLE_UNTIL_NOTE] = math.inf
             self._interval_s = min(2 * self._interval_s, _MAX_S)
             self.has_worked = False
             await self._ask(activity, blocking)
@@ -130,6 +133,8 @@ class Idleness:
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         if activity in ("returning", "active") and not result.idle:
+            if self.is_idle:
+                context.notes[IDLE_UNTIL_NOTE] = time.monotonic()
             self.is_idle = False
             self._start_over()
         if ended := [name for name in result.ended if name in self._names]:

@@ -29,16 +29,15 @@ from timeball.client.durable.introspection import is_in_finally
 from timeball.client.durable.raised import how_to_run_again
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.handlers.durable_methods import CRASH_NOTE, Suspended
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
 CANCELLED, DEADLINE, EXPIRED = "$cancelled-", "$deadline-", "$expired-"
 _INTERRUPTED = "$interrupted"
 _NAMES_PER_VALUE = 50
+_REPLAY_S = 5.0
 WHY = "the job was cancelled"
-CRASH_NOTE = "follows a crash"
-"""In the notes of a context whose previous attempt has lost its worker."""
 _USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
 
 
@@ -51,9 +50,12 @@ class _Cancellation(NamedTuple):
 class Interruptions:
     """The cancellations and timers of one lease. Only async calls have any."""
 
-    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+    ) -> None:
         self._context = context
         self._table = table
+        self._clock = clock
         self.unfinished: dict[str, Task] = {}
         """The async calls that have no outcome yet, by name."""
         self.on_expiry: Callable[[str, bool], None] = lambda *_: None
@@ -82,7 +84,7 @@ class Interruptions:
         self._named: Counter[str] = Counter()
         self._new_cancellations: list[_Cancellation] = []
         self._new_expiries: dict[str, list[str]] = {}
-        self._delivered = dict(self._table.stored)
+        self._delivered, self._began_s = dict(self._table.stored), self._clock()
         self.unfound = {name for name in self._delivered if name.startswith(DEADLINE)}
         """The stored deadlines that no limit of this run has claimed."""
         self._resumed: set[str] = set()
@@ -185,7 +187,21 @@ class Interruptions:
                 old = self._next_name(timer, winner)[1] if winner else ""
                 is_old = DEADLINE + old in self._delivered or self.must_expire(old)
                 self._name(timer, winner if is_old else name)
+            elif self.unfound and self._is_misnamed(timer, name, timers):
+                self._name(timer, name)
         return timers
+
+    def _is_misnamed(self, timer: Timer, call: str, timers: Iterable[Timer]) -> bool:
+        """Whether its deadline is stored under this call, which an earlier run has made first.
+
+        A replay skips enqueues and messages, so the branches of a block may overtake each other.
+        """
+        is_known = DEADLINE + timer.name in self._table.stored or self.must_expire(timer.name)
+        if is_known or timer in self.declared:
+            return False
+        key, _ = self._next_name(timer, call)
+        inner = sum(not x.name and self._next_name(x, call)[0] == key for x in timers)
+        return DEADLINE + digest_of(f"{key}/{self._named[key] + inner + 1}") in self.unfound
 
     def _next_name(self, timer: Timer, call: str) -> tuple[str, str]:
         key = f"{call}/{getattr(timer.callback, '__name__', '')}"
@@ -199,7 +215,10 @@ class Interruptions:
         if timer.name in self._expired:
             self._to_fire[timer] = call
         elif deadline is not None and deadline.remaining_ms:
-            alarm = timer.task.get_loop().call_later(deadline.remaining_ms / 1_000, timer.expire)
+            left_s = deadline.remaining_ms / 1_000 - (self._clock() - self._began_s)
+            # A limit that has passed during the replay still lets its block replay its calls.
+            least_s = min(deadline.remaining_ms / 1_000, _REPLAY_S)
+            alarm = timer.task.get_loop().call_later(max(left_s, least_s), timer.expire)
             self._alarms.append(alarm)
 
     def warn_if_started_over(self, name: str, timers: Iterable[Timer]) -> None:

@@ -61,6 +61,10 @@ class Repeats:
         items, self.stand_ins, self._has_departed = self.stand_ins, [], True
         return self._added(items)
 
+    def dropped_branches(self) -> set[object]:
+        """At the end of a replay: the branches whose live writes count as repeats."""
+        return set(self._doubtful) if self._unmatched <= len(self.stand_ins) else set()
+
     def last_items(self) -> list[bytes]:
         """At the end of a replay: live writes that match only some stored items are new."""
         doubtful, self._doubtful = self._doubtful, {}

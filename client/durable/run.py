@@ -84,7 +84,7 @@ class DurableRun:
         self._decision = decision = Decision(context)
         self._table = CheckpointTable(writer, context, decision)
         self.execution_id = context.execution_id
-        self._interruptions = Interruptions(context, self._table)
+        self._interruptions = Interruptions(context, self._table, writer.clock)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)
         self.scopes = self._waits.scopes
         self._interruptions.on_expiry = self._waits.turns.note_expiry
@@ -405,6 +405,8 @@ class DurableRun:
                     await self._waits.hold(calls, task)
             if then is None:
                 await self._waits.take_turn(calls[0].name, task, is_new)
+                if task is not None and timers and interruptions.is_held(calls, timers):
+                    await self._waits.hold(calls, task)  # another branch has found their deadline
             else:
                 with self._waits.turns.paused():
                     await then(calls, blocking)

@@ -23,7 +23,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.sync_client import run_sync
-from timeball.client.durable.branches import current_branch
+from timeball.client.durable.branches import current_branch, lineage
 from timeball.client.durable.calls import DurableCall, check_stream_name
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
@@ -85,6 +85,8 @@ class StreamWriter:
         self._begun = 0
         self._begun_before: dict[str, int] = {}
         """How many functions have begun, and how many had when each own source was reached."""
+        self._relays: set[object] = set()
+        """The tasks in or below which a function has begun. None, for a thread, stands for all."""
         self._shares: defaultdict[str, float] = defaultdict(float)
         """What each source has queued, as its share of the items plus its share of the bytes."""
         self._running: dict[str, DurableCall] = {}
@@ -198,6 +200,9 @@ class StreamWriter:
             if call.kind == "value":
                 self._running[call.name] = self._may_write[call.name] = call
                 self._begun += 1
+                if self._own:
+                    task = current_loop() and asyncio.current_task()
+                    self._relays.update(lineage(task) if task else [None])
         outer = _FUNCTION.set((self, call) if call.kind == "value" else (None, None))
         try:
             yield
@@ -231,6 +236,12 @@ class StreamWriter:
         with self._lock:
             for source, streams in self._own.items():
                 for stream, repeats in streams.items():
+                    if any(self._relays & {each, None} for each in repeats.dropped_branches()):
+                        self._context.warn(
+                            f"while a step ran, the task has written items to stream {stream!r} "
+                            "that equal all earlier ones, and they were taken for repeats. If it "
+                            "relays the step's output, write that in the step's function instead"
+                        )
                     self._add_own(source, stream, repeats.last_items())
                     if repeats.stand_ins:
                         self._context.warn(

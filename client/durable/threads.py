@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from timeball.client.durable import introspection
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import Scope
+from timeball.client.handlers.durable_methods import UNCHECKED, Scope
 from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
 
 _UNKNOWN_S = 5.0
@@ -35,8 +35,15 @@ class Threads:
         self._since_s: float | None = None
 
     def note_caller(self) -> None:
-        """Record that the current thread makes a blocking call."""
-        self._callers.add(threading.current_thread())
+        """Record that the current thread gets the outcome of a blocking call."""
+        self._callers.add(thread := threading.current_thread())
+        own = HANDLER_THREADS.get(self._context, thread)
+        if own is not thread and not UNCHECKED.get() and introspection.races_threads(own):
+            self._context.warn(
+                "durable calls race in threads, and a replay may see them end in another order. "
+                "Read their futures in a fixed order, or race them in an async task. If the order "
+                "does not matter, make the calls inside `with run.unchecked():`"
+            )
 
     @contextmanager
     def blocking(self, names: Sequence[str], scope: Scope | None) -> Iterator[None]:

@@ -336,14 +336,23 @@ class TimeLimit:
 
     def _has_caught_up(self, timer: Timer) -> bool:
         interruptions, turns = self._interruptions, self.owner.waits.turns
+        # A call that is left may be another branch's, or one that a deploy has removed.
+        is_behind = self._unmade() and not self._is_only_in_calls(timer)
         if turns.has_place(expiry_of(timer)):
-            return not self._unmade() and turns.is_next(expiry_of(timer))
+            return not is_behind and turns.is_next(expiry_of(timer))
         inside = {x: t for x, t in interruptions.unfinished.items() if branches.encloses(timer, t)}
-        if self._unmade() or any(interruptions.is_in_time(name, self._key) for name in inside):
+        if is_behind or any(interruptions.is_in_time(name, self._key) for name in inside):
             return False
         tasks = {timer.task, *inside.values()}
         nested = {each for task in tasks for each in branches.timers_around(task)}
         return interruptions.next_to_fire(nested) is timer
+
+    def _is_only_in_calls(self, timer: Timer) -> bool:
+        """Whether the block can make no further call before one of its calls gets an outcome."""
+        if self.owner.waits.turns.waiting:
+            return False
+        tasks = [x for x in branches.family_of([timer.task]) if branches.encloses(timer, x)]
+        return not branches.is_working(tasks, (), set(self._interruptions.unfinished.values()))
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         self._has_expired, self._cancelling = True, task.cancelling()

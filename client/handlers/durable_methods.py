@@ -25,6 +25,8 @@ StreamNames = Iterable[str] | Mapping[str, str]
 
 INSIDE: ContextVar[tuple[Durable, str] | None] = ContextVar("timeball_checkpoint", default=None)
 """The run and the name of the checkpoint whose function is running."""
+CRASH_NOTE = "follows a crash"
+"""In the notes of a context whose previous attempt has lost its worker."""
 UNCHECKED: ContextVar[bool] = ContextVar("timeball_unchecked", default=False)
 """Whether calls are made without a hash."""
 COLLECTING: ContextVar[bool] = ContextVar("timeball_collecting", default=False)

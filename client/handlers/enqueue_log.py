@@ -20,7 +20,7 @@ import msgspec
 
 from timeball.client.api.create_middleware import REPLAYABLE, Send
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED
+from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
 from timeball.client.running import EXECUTION
 from timeball.client.transport.flow import encode_request
@@ -53,7 +53,10 @@ class Enqueues:
     def __init__(self, execution_id: str, checkpoints: Iterable[Checkpoint]) -> None:
         self._execution_id = execution_id
         self._stored: defaultdict[int, deque[Any]] = defaultdict(deque)
+        self._is_after_replay = False
+        """Whether the run has had checkpoints to replay, and has made no new durable call."""
         for checkpoint in checkpoints:
+            self._is_after_replay = True
             if checkpoint.name.startswith(ENQUEUED):
                 for request_hash, result in checkpoint.value:
                     self._stored[request_hash].append(result)
@@ -97,15 +100,26 @@ class Enqueues:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
+                if method == "send_message" and kwargs.get("message_id") is None:
+                    self._warn_if_repeated()
                 self._add(method, request, result := await send(args, kwargs))
             return result
         finally:
             self.in_flight -= 1
 
+    def _warn_if_repeated(self) -> None:
+        context = EXECUTION.get()
+        if self._is_after_replay and CRASH_NOTE in context.notes and not UNCHECKED.get():
+            context.warn(
+                "the task has sent a message that it may have sent before its worker died. Pass "
+                "a message_id, so that the receiver gets it once"
+            )
+
     def take_unstored(self) -> list[list[tuple[int, Any]]]:
         """Return the values to store."""
         values: list[list[tuple[int, Any]]] = []
         self._bytes = size = 0
+        self._is_after_replay = False
         for _ in range(len(self.unstored)):
             method, request, result = self.unstored.popleft()
             hashes = _hashes(method, request)

@@ -210,17 +210,17 @@ def problems_of_items(world: InterruptedWorld, items: list[str]) -> list[str]:
     return [] if order(items) == order(expected) else [f"its reader got {items}, not {expected}"]
 
 
+def _may_seem_to_replay(limit: Node) -> bool:
+    """A block that waits unseen may yet make a stored call, so its limit waits for that call."""
+    return limit.kind == STORED_LIMIT and any(x.kind in ("library", "event") for x in limit.walk())
+
+
 def problems_of_limits(world: InterruptedWorld, warnings: str) -> list[str]:
     """Only a library's limit may start over, after a crash or a handover, and with a warning."""
-    kinds = {node.kind for node in world.program.walk()}
-    if kinds.intersection(CHANGING) and "has not reached" in warnings:
-        return []  # the replay has waited for a call that the loop no longer makes
-    # A replay skips these requests, so another branch may make the first call of a block.
-    may_be_renamed = bool(kinds & {"enqueue", "send"}) and "did not find" in warnings
-    if may_be_renamed:
-        return [f"{x.name} has ended late" for x in world.extended if x.kind == STORED_LIMIT]
     is_warned = "starts over" in warnings
     late = [each for each in world.extended if each.kind == STORED_LIMIT or not is_warned]
+    if "passed over the stored checkpoint" in warnings:
+        late = [each for each in late if not _may_seem_to_replay(each)]
     problems = [f"{each.name} has ended late" for each in late]
     may_warn = world.fault is not None and world.fault.kind in ("crash", "handover")
     if "did not find" in warnings or (is_warned and not may_warn):

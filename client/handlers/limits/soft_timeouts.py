@@ -45,6 +45,8 @@ _DEFER_S = 0.25
 """How soon a task whose soft timeout is deferred is checked again."""
 _DEFERRALS_NOTE = "soft_timeout_deferrals"
 _RESTART_NOTE = "soft_timeout_restart"
+IDLE_UNTIL_NOTE = "soft_timeout_idle_until"
+"""By `time.monotonic`, when a run has last returned from idleness; infinite while it is idle."""
 _WARN_S = 1.0
 _PROTECTED = ("timeball.client.", "logging.", "importlib.")
 _CALLS_CHECKPOINT = "ValueCall.create"
@@ -189,11 +191,12 @@ def _abandon_sync_call(awaited: Any) -> None:
 class LimitedCall:
     """One call of a plain function in this thread, in which `SoftTimeout` is raised."""
 
-    def __init__(self, limit_ms: int, name: str) -> None:
+    def __init__(self, limit_ms: int, name: str, context: ExecutionContext | None = None) -> None:
         self.limit_ms = limit_ms
         self.thread = threading.get_ident()
         self._name = name
-        self._due_s = time.monotonic() + limit_ms / 1_000
+        self._context = context
+        self._began_s = time.monotonic()
         self._caller: FrameType | None = None
         self._raised = False
         self._once = threading.Lock()
@@ -226,8 +229,20 @@ class LimitedCall:
             except _SoftInterrupt as error:
                 raise SoftTimeout().with_traceback(error.__traceback__) from None
 
+    def _left_s(self, margin_s: float = 0) -> float:
+        """The limit stops while a durable run is idle, and starts again when it goes on."""
+        idle_until_s = self._context.notes.get(IDLE_UNTIL_NOTE, 0) if self._context else 0
+        passed_s = max(time.monotonic() - max(self._began_s, idle_until_s), 0)
+        return max(self.limit_ms / 1_000 + margin_s - float(passed_s), 0)
+
+    def _ends_in_time(self, margin_s: float = 0) -> bool:
+        while left_s := self._left_s(margin_s):
+            if self._ended.wait(left_s):
+                return True
+        return False
+
     def _raise_if_due(self) -> None:
-        if self._caller and threading.get_ident() == self.thread and time.monotonic() > self._due_s:
+        if self._caller and threading.get_ident() == self.thread and not self._left_s():
             with self._once:
                 first, self._raised = not self._raised, True
             if first:
@@ -235,14 +250,15 @@ class LimitedCall:
 
     def _sleep(self, seconds: float) -> None:
         """Sleep, but raise `SoftTimeout` at the limit."""
-        left_s, frame = max(self._due_s - time.monotonic(), 0), sys._getframe(2)
-        if not self._raised and seconds > left_s and self._is_in_task(frame):
+        frame = sys._getframe(2)
+        while not self._raised and seconds > (left_s := self._left_s()) and self._is_in_task(frame):
             sleeps.real_sleep(left_s)
-            with self._once:
-                first, self._raised = not self._raised, True
-            if first:
-                raise self._error_at(frame)
             seconds -= left_s
+            if not self._left_s():
+                with self._once:
+                    first, self._raised = not self._raised, True
+                if first:
+                    raise self._error_at(frame)
         sleeps.real_sleep(seconds)
 
     def _error_at(self, frame: FrameType) -> type[SoftTimeout]:
@@ -270,19 +286,19 @@ class LimitedCall:
     def _on_alarm(self, _: int, frame: FrameType | None) -> None:
         if self._raised:
             return
-        if frame and self._is_in_task(frame):
+        if not (left_s := self._left_s()) and frame and self._is_in_task(frame):
             self._raised = True
             raise self._error_at(frame)
         # Not an interval timer: psycopg restarts its wait at each signal, and would never end it.
-        signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
+        signal.setitimer(signal.ITIMER_REAL, max(left_s, _RETRY_S))
 
     def _warn_if_late(self) -> None:
-        if not self._ended.wait(self.limit_ms / 1_000 + _WARN_S) and not self._raised:
+        if not self._ends_in_time(_WARN_S) and not self._raised:
             self._warn(sys._current_frames().get(self.thread))
 
     def _watch(self) -> None:
-        wait_s, warned, blocked_at = self.limit_ms / 1_000, False, None
-        while not self._ended.wait(wait_s):
+        wait_s, warned, blocked_at = 0.0, False, None
+        while not (self._ended.wait(wait_s) or self._ends_in_time()):
             wait_s, frame = _RETRY_S, sys._current_frames().get(self.thread)
             with self._once:
                 if not self._raised and frame and self._is_in_task(frame):
@@ -290,7 +306,7 @@ class LimitedCall:
                     blocked_at = frame, frame.f_lasti
             if self._raised:
                 break
-            if not warned and time.monotonic() > self._due_s + _WARN_S:
+            if not warned and not self._left_s(_WARN_S):
                 warned = True
                 self._warn(frame)
         if blocked_at is not None and self._is_at(*blocked_at):

@@ -54,7 +54,7 @@ class TaskLimits:
         context.retry_on = self._retry_on
         if not self._soft_ms:
             return function(**kwargs)
-        return LimitedCall(self._soft_ms, self._task).run(function, kwargs)
+        return LimitedCall(self._soft_ms, self._task, context).run(function, kwargs)
 
     def call_async(
         self, function: Callable[..., Any], context: ExecutionContext, /, **kwargs: Any

@@ -29,3 +29,14 @@ async def test_a_thread_behind_an_event_frees_its_slot_and_its_queue(waiter, sha
             assert await (await other.submit(client)).result(wait_ms=30_000) == "done"
             await job.send_message("approval", "ann")
             assert await job.result(wait_ms=30_000) == "ann"
+
+
+@pytest.mark.slow
+async def test_the_soft_timeout_of_a_plain_task_stops_while_it_is_idle(shared_cluster):
+    in_a_thread = task(
+        threaded.idle_beyond_its_soft_timeout, queue="soft-thread", soft_timeout_ms=2_500
+    )
+    tasks = [in_a_thread, threaded.idle_beyond_its_soft_timeout_in_a_process]
+    async with Client(shared_cluster.urls) as client, Worker(client, tasks=tasks):
+        jobs = [await each.submit(client) for each in tasks]
+        assert [await job.result(wait_ms=30_000) for job in jobs] == ["working", "working"]

@@ -243,6 +243,22 @@ RULES = (
         ["test_a_replay_expires_only_after_it_has_repeated_what_the_block_had_done"],
     ),
     Mutant(
+        "unmade-call-extends-a-limit",
+        "A stored call that a replay does not make does not keep a limit from expiring.",
+        "client/durable/time_limits.py::TimeLimit._has_caught_up",
+        " and not self._is_only_in_calls(timer)",
+        "",
+        ["test_a_stored_call_that_the_replay_does_not_make_does_not_extend_a_limit"],
+    ),
+    Mutant(
+        "overtaken-branch-loses-a-limit",
+        "A library's limit finds its deadline whichever branch of its block makes the first call.",
+        "client/durable/interruptions.py::Interruptions.timers_around",
+        "self._is_misnamed(timer, name, timers)",
+        "False",
+        ["test_a_limit_holds_if_a_skipped_request_changes_its_first_call"],
+    ),
+    Mutant(
         "surplus-call-takes-a-later-value",
         "A call that the first run did not reach before its limit takes no number.",
         "client/durable/time_limits.py::TimeLimits.name_if_surplus",

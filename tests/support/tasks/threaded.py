@@ -4,9 +4,11 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
+from datetime import timedelta
 
-from timeball.client import current_execution, task
+from timeball.client import SoftTimeout, current_execution, task
 
 SHARED_POOL = ThreadPoolExecutor(2)
 
@@ -83,3 +85,23 @@ def in_a_process() -> str:
 @task(run_in="process", queue="idle-process")
 def behind_an_event_in_a_process() -> str:
     return behind_an_event()
+
+
+def idle_beyond_its_soft_timeout() -> str:
+    """It waits for 3 s, and then works until its soft timeout, which has started again."""
+    run, arrived, stage = current_execution(), threading.Event(), "waiting"
+    with ThreadPoolExecutor(1) as pool:
+        pause = pool.submit(run.sync.sleep, "pause", timedelta(seconds=3))
+        pause.add_done_callback(lambda _: arrived.set())
+        with suppress(SoftTimeout):
+            while not arrived.wait(0.05):
+                pass
+            stage = "working"
+            time.sleep(20)
+            stage = "finished"
+        return run.sync.checkpoint("stage", str, stage)
+
+
+@task(run_in="process", queue="soft-process", soft_timeout=timedelta(seconds=2.5))
+def idle_beyond_its_soft_timeout_in_a_process() -> str:
+    return idle_beyond_its_soft_timeout()

@@ -17,6 +17,8 @@ from timeball.cluster.wire.ids import decode_execution_id, encode_execution_id
 
 MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
 FAILED, TIMED_OUT = "failed", "timed out"
+_APPEND_BYTES = 4_096
+"""More than any append of a program adds to its streams."""
 
 
 class Step(NamedTuple):
@@ -108,6 +110,8 @@ class TasksChecker:
         self.stored_tokens: dict[tuple[str, str], int] = {}
         self.children: defaultdict[str, dict[str, list[Step]]] = defaultdict(dict)
         """The id and program of each child, by its parent's id."""
+        self.had_no_memory: set[str] = set()
+        """The executions that were unfinished while the budget had no room for an append."""
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
 
@@ -152,6 +156,8 @@ class TasksChecker:
         self.counts["entries that end over 100 kB"] += ended_bytes > 100_000
         if self.unfinished:
             self.counts["entries over the budget"] += not state.memory.fits(0)
+            if not state.memory.fits(_APPEND_BYTES):
+                self.had_no_memory.update(self.unfinished)
             self._check_quotas(index, state)
 
     def _follow(self, execution: Execution) -> int:

@@ -155,7 +155,7 @@ class TaskWorkload:
                 continue
             except TooLarge as error:  # a full cluster drops the last items, and says so
                 self.checker.counts["streams cut short"] += 1
-                was_full = self.checker.counts["entries over the budget"] > 0
+                was_full = execution_id in self.checker.had_no_memory
                 mistake = "" if was_full else f"task_stream: {execution_id}: {error}"
             except NotFound as error:  # retention may have removed the execution, and no more
                 self.checker.counts["streams gone"] += 1

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from support.tasks.durable import double
 from support.tasks.replays import HOUR, MINUTE, started
 from support.tasks.time_limits import LIMITS, expires, stored_limit
 from timeball.client import current_execution, task
@@ -83,14 +84,12 @@ async def test_a_limit_holds_whichever_wait_of_first_wins(limit):
         assert not (await execution.view()).warnings
 
 
-@pytest.mark.parametrize("change", ["added call", "added wait", "other timer", "removed"])
+@pytest.mark.parametrize("change", ["added wait", "other timer", "removed"])
 async def test_a_limit_that_a_replay_does_not_find_again_is_warned_of(change):
     async def body(run):
         is_deployed = execution.elapsed > MINUTE
 
         async def sign():
-            if is_deployed and change == "added call":
-                await run.checkpoint("added", asyncio.sleep, 0)
             if is_deployed and change == "added wait":
                 await run.sleep("added", MINUTE)
             await run.receive("signature")
@@ -176,3 +175,64 @@ async def test_a_slow_replay_does_not_extend_a_limit():
         await execution.cluster.advance(seconds=35)
         await execution.send("second")
         assert await execution.result() is True
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("is_answered_late", [False, True])
+async def test_a_limit_holds_if_a_skipped_request_changes_its_first_call(limit, is_answered_late):
+    async def body(run):
+        seen = []
+
+        async def ask():
+            await double.aenqueue(1)
+            seen.append(await run.receive("answer"))
+
+        async def both():
+            await asyncio.gather(ask(), run.receive("other"))
+
+        return [await expires(limit, 60, both), *seen]
+
+    async with started(body) as execution:
+        if is_answered_late:
+            await execution.cluster.advance(seconds=1)
+            await execution.client.pause_queue("default")
+            await execution.cluster.advance(seconds=65)
+            await execution.send("answer", "late")
+            await execution.client.resume_queue("default")
+        assert await execution.result() == [True]
+        assert execution.elapsed < 70 * SECOND
+        assert not (await execution.view()).warnings
+
+
+async def test_a_limit_holds_if_a_deploy_adds_a_checkpoint_before_its_wait():
+    async def body(run):
+        async def sign():
+            if execution.elapsed > MINUTE:
+                await run.checkpoint("added", asyncio.sleep, 0)
+            await run.receive("first")
+            await run.receive("second")
+
+        return await expires(LIMITS[0], 3_600, sign)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(minutes=30)
+        await execution.send("first")
+        assert await execution.result()
+        assert execution.elapsed < HOUR + MINUTE
+
+
+async def test_a_slow_replay_does_not_extend_a_limit_that_expires_in_the_worker():
+    async def body(run):
+        await run.checkpoint("begin", int)
+        is_replay = execution.elapsed > SECOND
+        await asyncio.sleep(20 * is_replay)
+
+        async def wait():
+            await run.sleep("nap", 5 * SECOND)
+            await asyncio.gather(run.receive("never"), asyncio.Event().wait())
+
+        return await expires(LIMITS[0], 60, wait)
+
+    async with started(body) as execution:
+        assert await execution.result()
+        assert execution.elapsed < 62 * SECOND

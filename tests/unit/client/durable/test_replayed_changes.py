@@ -249,3 +249,22 @@ async def test_a_change_in_a_finally_block_that_a_suspension_runs_is_warned_of()
         await execution.result()
         [warning] = (await execution.view()).warnings
     assert "called enqueue while it was suspending" in warning
+
+
+@pytest.mark.parametrize("message_id", [None, "once"])
+async def test_a_message_that_a_crash_may_have_repeated_gets_a_warning(message_id):
+    async def body(run):
+        await run.checkpoint("begin", int)
+        await run.client.send_message(job.id, "pay", 1, message_id=message_id)
+        if run.attempt == 1:
+            run.lose("its worker has died")
+            run.raise_if_lost()
+        await run.checkpoint("end", int)
+        await run.client.send_message(job.id, "pay", 2)
+
+    async with started(waiting(body), inbox) as execution:
+        job = await inbox.submit(execution.client)
+        await execution.result()
+        assert await received(execution, job) == ([1, 2] if message_id else [1, 1, 2])
+        warnings = " ".join((await execution.view()).warnings)
+        assert ("message_id" in warnings) == (message_id is None)

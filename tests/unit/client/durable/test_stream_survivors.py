@@ -17,10 +17,7 @@ from timeball.cluster.api.views import durable as views
 MINUTE = timedelta(minutes=1)
 
 
-@pytest.mark.parametrize("steps", ["abc vwxyz", "abc v", "abc abxyz", "abc cba", "abc ab", "a b a"])
-async def test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats(steps):
-    runs = []
-
+def relaying(steps, runs):
     async def body(run, _):
         runs.append(None)
         tokens, loop = asyncio.Queue(), asyncio.get_running_loop()
@@ -43,8 +40,18 @@ async def test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats(step
             await running
             await asyncio.create_task(pause(f"approval {number}"))
 
-    assert await follow(body) == list(steps.replace(" ", ""))
+    return body
+
+
+@pytest.mark.parametrize("steps", ["abc vwxyz", "abc v", "abc abxyz", "abc cba", "abc ab", "a b a"])
+async def test_the_relayed_tokens_of_a_later_step_are_not_taken_for_repeats(steps):
+    assert await follow(relaying(steps, runs := [])) == list(steps.replace(" ", ""))
     assert len(runs) > len(steps.split())
+
+
+@pytest.mark.parametrize(("steps", "expected"), [("ab ab", "ab"), ("ab abc", "abc")])
+async def test_relayed_tokens_that_equal_all_stored_ones_get_a_warning(steps, expected):
+    assert await follow(relaying(steps, []), warns=True) == list(expected)
 
 
 @pytest.mark.parametrize(

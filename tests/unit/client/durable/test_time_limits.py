@@ -360,3 +360,28 @@ async def test_a_misused_limit_says_what_to_do(mistake, advice):
 
     with pytest.raises(TaskFailed, match=advice):
         await result_of(body)
+
+
+async def test_a_stored_call_that_the_replay_does_not_make_does_not_extend_a_limit():
+    async def body(run):
+        async def limited():
+            with suppress(BlockTimeout):
+                async with run.timeout("limit", 20 * SECOND):
+                    await run.checkpoint("slow", asyncio.sleep, 30)
+                    return "finished"
+            return "expired"
+
+        async def removed_by_a_deploy():
+            if run.attempt == 1:
+                await asyncio.sleep(1)
+                await run.checkpoint("old", int)
+                raise ConnectionError
+
+        async with asyncio.TaskGroup() as group:
+            outcome = group.create_task(limited())
+            group.create_task(removed_by_a_deploy())
+        return outcome.result()
+
+    async with started(body) as execution:
+        assert await execution.result() == "expired"
+        assert execution.elapsed < 21 * SECOND

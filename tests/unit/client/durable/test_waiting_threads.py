@@ -2,13 +2,15 @@
 
 import asyncio
 import threading
+import time
+from concurrent import futures
 
 import pytest
 
 from support.tasks import threaded
 from support.tasks.replays import started
 from timeball.client import current_execution, task
-from timeball.client.durable import threads
+from timeball.client.durable import introspection, threads
 
 
 async def names_of(execution):
@@ -71,3 +73,26 @@ async def test_a_wait_in_a_thread_does_not_cancel_a_working_branch():
         await execution.cluster.advance(seconds=1)
         assert (await execution.view()).state == "scheduled"
         assert "ask" in await names_of(execution)
+
+
+@pytest.mark.parametrize("how", ["as_completed", "FIRST_COMPLETED", "ALL_COMPLETED"])
+async def test_a_race_of_calls_in_threads_gets_a_warning(how):
+    @task
+    def plain() -> None:
+        run, handler = current_execution(), threading.current_thread()
+
+        def work() -> None:
+            while not introspection.waits_for_threads(handler):
+                time.sleep(0.01)
+
+        with futures.ThreadPoolExecutor(2) as pool:
+            calls = [pool.submit(run.sync.checkpoint, name, work) for name in "ab"]
+            if how == "as_completed":
+                list(futures.as_completed(calls))
+            else:
+                futures.wait(calls, return_when=how)
+
+    async with started(plain) as execution:
+        await execution.result()
+        warnings = " ".join((await execution.view()).warnings)
+        assert ("race" in warnings) == (how != "ALL_COMPLETED")
