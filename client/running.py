@@ -6,6 +6,7 @@ slices, and asks its `Watch` between them whether the task should stop.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -23,6 +24,19 @@ SOFT_TIMEOUT: ContextVar[Callable[[], None]] = ContextVar("timeball_soft_timeout
 SLICE_S = 0.05
 GRACE_S = 2.0
 """How long a call of an interrupted task may block. The worker waits longer for the task."""
+
+
+class _InPool(threading.local):
+    work: Any = None
+
+
+IN_POOL = _InPool()
+"""Has the `handlers.threads.PoolWork` that this thread is running, if any."""
+
+
+def calling_execution() -> Any:
+    """Return the running execution, or else the one that has given this thread work, or None."""
+    return EXECUTION.get(None) or (IN_POOL.work and IN_POOL.work.context)
 
 
 class Watch:

@@ -51,7 +51,9 @@ from timeball.client.durable.introspection import has_failed
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
+from timeball.client.handlers.threads import PoolWork
 from timeball.client.messages import Checkpoint
+from timeball.client.running import IN_POOL
 from timeball.client.sensitive import Masker
 
 KINDS_WITH_EFFECTS = ("value", "call")
@@ -64,6 +66,7 @@ class _Failure(NamedTuple):
     error: Exception
     branch: object
     tick: int
+    work: PoolWork | None
 
 
 class Raised:
@@ -88,7 +91,7 @@ class Raised:
 
     def add(self, name: str, error: Exception, branch: object) -> None:
         """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""
-        self._open[name] = _Failure(error, branch, next(TICKS))
+        self._open[name] = _Failure(error, branch, next(TICKS), IN_POOL.work)
 
     def note_call(self, branch: object) -> None:
         """Record that `branch` makes a durable call."""
@@ -147,11 +150,27 @@ def _may_know(branch: object, failure: _Failure) -> bool:
     """False only for a branch that runs beside one that the error has ended."""
     failed = failure.branch
     if not (isinstance(failed, asyncio.Task) and isinstance(branch, asyncio.Task)):
-        return True
+        if failure.work is None or IN_POOL.work is None or sys.exception() is not None:
+            return True
+        return _may_know_in_pool(IN_POOL.work, failure.work)
     if not has_failed(failed):
         return True
     is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
     return is_unwinding or is_ordered(failed, failure.tick, branch)
+
+
+def _may_know_in_pool(work: PoolWork, failed: PoolWork) -> bool:
+    """A pool reuses its threads, so its branches are the functions that were submitted."""
+    if work in failed.lineage() or failed in work.lineage():
+        return True
+    if any(each.has_returned for each in failed.lineage()):  # it has caught the error
+        return True
+    return any(
+        later.tick > read and is_ordered(earlier.submitter, read, later.submitter)
+        for earlier in failed.lineage()
+        if (read := earlier.read_tick) is not None
+        for later in work.lineage()
+    )
 
 
 def _members(error: BaseException) -> Iterator[BaseException]:

@@ -1,17 +1,25 @@
-"""Records which threads a plain handler has started, so that a durable wait knows of them.
+"""Records the threads that a plain handler starts, and the work that any handler gives to a pool.
 
-Python keeps no such record, so `Thread.start` is wrapped in a process that runs handlers.
+Python keeps no such record, so `Thread.start` and `ThreadPoolExecutor.submit` are wrapped in a
+process that runs handlers. The context variables that the work sees stay those of the pool.
 """
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Thread
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.handlers.exits import TICKS
+from timeball.client.running import IN_POOL, calling_execution
+from timeball.client.transport.scopes import current_loop
 
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
 """The threads in which plain handlers are running."""
@@ -20,10 +28,75 @@ _STARTED: WeakKeyDictionary[Thread, tuple[str, int]] = WeakKeyDictionary()
 _lock = threading.Lock()
 
 
+class PoolWork:
+    """One function that a handler has submitted to a pool.
+
+    Attributes:
+        submitter: An asyncio task, other work, or a thread.
+        tick: The value of `TICKS` when it was submitted.
+        read_tick: The value of `TICKS` when its error was first taken from its future.
+    """
+
+    def __init__(self, context: ExecutionContext) -> None:
+        self.context = context
+        task = current_loop() and asyncio.current_task()
+        self.submitter: object = task or IN_POOL.work or threading.current_thread()
+        self.tick = next(TICKS)
+        self.read_tick: int | None = None
+        self.has_returned = False
+
+    def lineage(self) -> Iterator[PoolWork]:
+        """Yield this work, the work that has submitted it, and so on."""
+        work: object = self
+        while isinstance(work, PoolWork):
+            yield work
+            work = work.submitter
+
+    def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call the function in the pool's thread."""
+        IN_POOL.work = self
+        try:
+            value = function(*args, **kwargs)
+        finally:
+            IN_POOL.work = None
+        self.has_returned = True
+        return value
+
+
+class _PoolFuture(Future[Any]):
+    """Records when the handler learns that its work has raised."""
+
+    work: PoolWork
+
+    def result(self, timeout: float | None = None) -> Any:
+        self.exception(timeout)
+        try:
+            return super().result()
+        finally:
+            del self  # the error's traceback has this frame, which would make a cycle
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if (error := super().exception(timeout)) is not None and self.work.read_tick is None:
+            self.work.read_tick = next(TICKS)
+        return error
+
+
 @functools.cache
 def observe_threads() -> None:
-    """Record the threads that handlers start from now on, except in a checkpoint's function."""
+    """Record the threads and the work of handlers from now on, except in a checkpoint."""
     start = Thread.start
+    submit: Callable[..., Any] = ThreadPoolExecutor.submit
+
+    @functools.wraps(submit)
+    def submitting(pool: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        context = calling_execution()
+        if context is None or INSIDE.get() is not None or _is_of_interpreters(pool):
+            return submit(pool, function, *args, **kwargs)
+        work = PoolWork(context)
+        future: Any = submit(pool, functools.partial(work.run, function), *args, **kwargs)
+        if type(future) is Future:  # a pool cannot be told which class to use
+            vars(future)["work"], future.__class__ = work, _PoolFuture
+        return future
 
     @functools.wraps(start)
     def recording(thread: Thread) -> None:
@@ -34,6 +107,12 @@ def observe_threads() -> None:
         start(thread)
 
     Thread.start = recording  # type: ignore[method-assign, assignment]
+    ThreadPoolExecutor.submit = submitting  # type: ignore[method-assign, assignment]
+
+
+def _is_of_interpreters(pool: ThreadPoolExecutor) -> bool:
+    """That subclass pickles each function, and `PoolWork` cannot be pickled."""
+    return any(each.__name__ == "InterpreterPoolExecutor" for each in type(pool).__mro__)
 
 
 def threads_of(context: ExecutionContext) -> list[Thread]:

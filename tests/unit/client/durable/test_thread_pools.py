@@ -1,0 +1,89 @@
+"""The functions that a durable task submits to a thread pool are its branches."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+
+import pytest
+
+from support.tasks.replays import HOUR, result_of
+from timeball.client import Retry, current_execution, task
+
+retried = task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
+
+
+def failing_once():
+    """Return a function that raises in its first call with 0, and the list of its calls."""
+    calls = []
+
+    def fetch(item: int) -> int:
+        calls.append(item)
+        if item == 0 and calls.count(0) == 1:
+            raise ConnectionError
+        return item
+
+    return fetch, calls
+
+
+async def test_a_pool_keeps_its_own_context_variables():
+    variable = ContextVar("variable")
+
+    @retried
+    def plain() -> str:
+        variable.set("handler")
+        with ThreadPoolExecutor(1, initializer=variable.set, initargs=["pool"]) as pool:
+            return pool.submit(variable.get).result()
+
+    assert await result_of(plain) == "pool"
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+async def test_an_uncaught_error_in_a_pool_is_retried(threads):
+    fetch, calls = failing_once()
+
+    @retried
+    def plain() -> list[int]:
+        checkpoint = current_execution().sync.checkpoint
+        with ThreadPoolExecutor(threads) as pool:
+            futures = [pool.submit(checkpoint, f"fetch {item}", fetch, item) for item in range(4)]
+            return [each.result() for each in futures]
+
+    assert await result_of(plain) == [0, 1, 2, 3]
+    assert sorted(calls) == [0, 0, 1, 2, 3]
+
+
+async def test_an_uncaught_error_in_the_threads_of_an_async_task_is_retried():
+    fetch, _ = failing_once()
+
+    async def body(run):
+        loop = asyncio.get_running_loop()
+        with ThreadPoolExecutor(1) as pool:
+            calls = [(run.sync.checkpoint, f"fetch {item}", fetch, item) for item in range(3)]
+            futures = [loop.run_in_executor(pool, *call) for call in calls]
+            await asyncio.wait(futures)
+        return [each.result() for each in futures]
+
+    assert await result_of(body) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("caught_by", ["function", "result", "exception"])
+async def test_a_caught_error_is_stored_before_later_work_of_a_pool(caught_by):
+    fetch, calls = failing_once()
+
+    @retried
+    def plain() -> None:
+        sync = current_execution().sync
+
+        def step() -> None:
+            with suppress(ConnectionError if caught_by == "function" else ()):
+                sync.checkpoint("fetch", fetch, 0)
+
+        with ThreadPoolExecutor(1) as pool:
+            future = pool.submit(step)
+            with suppress(ConnectionError):
+                future.exception() if caught_by == "exception" else future.result()
+            pool.submit(sync.sleep, "pause", HOUR).result()
+
+    await result_of(plain)
+    assert calls == [0]
