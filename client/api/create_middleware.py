@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.running import EXECUTION
+from timeball.client.running import calling_execution
 
 Given = TypeVar("Given")
 Made = TypeVar("Made")
@@ -83,7 +83,7 @@ def replayable(method: Method) -> Method:
 
     @functools.wraps(method)
     async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if EXECUTION.get(None) is None:
+        if calling_execution() is None:
             return await method(client, *args, **kwargs)
 
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[Any]:
@@ -103,7 +103,7 @@ async def through_log(
     is_transactional: bool = False,
 ) -> Any:
     """Return what `send` returns, or what it has returned in an earlier run."""
-    context = EXECUTION.get(None)
+    context = calling_execution()
     if context is None or LOGGED.get() is context or method not in REPLAYABLE:
         return await send(args, kwargs)
     outer = LOGGED.set(context)

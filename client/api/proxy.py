@@ -21,7 +21,7 @@ from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.running import EXECUTION, WATCH, result_of, watching
+from timeball.client.running import WATCH, calling_execution, result_of, watching
 from timeball.client.transport.scopes import current_loop
 
 _METHODS = [
@@ -101,7 +101,7 @@ class ProxyTarget:
                 return [await anext(self._iterators[target])]
             except StopAsyncIteration:
                 return []
-        LOGGED.set(EXECUTION.get(None))  # by `_call`, in the handler's own thread or process
+        LOGGED.set(calling_execution())  # by `_call`, in the handler's own thread or process
         member = getattr(self.client, target)
         value = member(*args, **kwargs) if callable(member) else member
         if isinstance(value, AsyncGenerator):

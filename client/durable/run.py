@@ -49,7 +49,12 @@ from timeball.client.durable.time_limits import Expired, TimeLimit, TimeLimits
 from timeball.client.durable.waits import FULL_QUEUE_MS, Waits
 from timeball.client.durable.writers import Writer, writer_over
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, masker_of
+from timeball.client.handlers.context import (
+    CURRENT,
+    ExecutionCancelled,
+    ExecutionContext,
+    masker_of,
+)
 from timeball.client.handlers.durable_methods import (
     COLLECTING,
     INSIDE,
@@ -553,6 +558,7 @@ class DurableRun:
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
         outer = INSIDE.set((self, call.repeats or call.name))
+        current = CURRENT.set(self._context)  # a thread does not inherit it
         try:
             with self._table.streams.creating(call):
                 fields = await call.create(blocking)
@@ -561,6 +567,7 @@ class DurableRun:
         finally:
             with suppress(ValueError):  # an abandoned coroutine is closed in another context
                 INSIDE.reset(outer)
+                CURRENT.reset(current)
         if call.kind == "value":
             warn_if_sensitive(self._context, "value", call.name, fields["value"])
         elif call.kind == "call":

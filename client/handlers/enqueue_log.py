@@ -22,7 +22,7 @@ from timeball.client.api.create_middleware import REPLAYABLE, Send
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
-from timeball.client.running import EXECUTION
+from timeball.client.running import calling_execution
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import hash_of, hash_of_job, inputs_of_job
 from timeball.client.values.value_types import encode_message
@@ -88,7 +88,7 @@ class Enqueues:
         self.has_transactional |= is_transactional
         if is_transactional or (self.is_incomplete and not self._stored):
             return await send(args, kwargs)
-        if (context := EXECUTION.get()).suspending and not UNCHECKED.get():
+        if (context := calling_execution()).suspending and not UNCHECKED.get():
             context.warn(
                 f"the task has called {_CALLED.get(method, method)} while it was suspending, as in "
                 "a `finally` block, which happens at each suspension. Make the call in a "
@@ -108,7 +108,7 @@ class Enqueues:
             self.in_flight -= 1
 
     def _warn_if_repeated(self) -> None:
-        context = EXECUTION.get()
+        context = calling_execution()
         if self._is_after_replay and CRASH_NOTE in context.notes and not UNCHECKED.get():
             context.warn(
                 "the task has sent a message that it may have sent before its worker died. Pass "
@@ -154,7 +154,7 @@ class Enqueues:
         if (stored := next(same, None)) is None:
             stored = results[0]
             if not UNCHECKED.get():
-                EXECUTION.get().warn(
+                calling_execution().warn(
                     f"a replay has called {_CALLED.get(method, method)} with another date, time, "
                     "float or option than an earlier run. The earlier call stands, and this one "
                     "was not made. Get such values from a checkpoint, or make the call in a "
@@ -163,7 +163,7 @@ class Enqueues:
                 )
         results.remove(stored)
         if method == "create_api_key":
-            EXECUTION.get().warn(
+            calling_execution().warn(
                 "a replay gets an API key without its secret, which is never stored; create the "
                 "key and pass it on in one checkpoint's function"
             )

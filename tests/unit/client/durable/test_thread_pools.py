@@ -7,7 +7,8 @@ from contextvars import ContextVar
 
 import pytest
 
-from support.tasks.replays import HOUR, result_of
+from support.tasks import pooled
+from support.tasks.replays import HOUR, result_of, started
 from timeball.client import Retry, current_execution, task
 
 retried = task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
@@ -26,6 +27,22 @@ def failing_once():
     return fetch, calls
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        pooled.enqueue_in_a_pool,
+        pooled.enqueue_in_an_executor,
+        pytest.param(pooled.enqueue_in_the_pool_of_a_process, marks=pytest.mark.slow),
+    ],
+    ids=lambda each: each.__name__,
+)
+async def test_a_replay_does_not_repeat_the_changes_of_a_pool(function):
+    main = function if hasattr(function, "submit") else retried(function)
+    async with started(main, pooled.note) as execution:
+        await execution.result()
+        assert len([job async for job in execution.client.jobs(task="note")]) == 1
+
+
 async def test_a_pool_keeps_its_own_context_variables():
     variable = ContextVar("variable")
 
@@ -36,6 +53,18 @@ async def test_a_pool_keeps_its_own_context_variables():
             return pool.submit(variable.get).result()
 
     assert await result_of(plain) == "pool"
+
+
+async def test_a_checkpoint_in_a_pool_has_its_key():
+    def key() -> str:
+        return current_execution().checkpoint_key
+
+    @retried
+    def plain() -> str:
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(current_execution().sync.checkpoint, "key", key).result()
+
+    assert len(await result_of(plain)) == 36
 
 
 @pytest.mark.parametrize("threads", [1, 2])
