@@ -51,6 +51,14 @@ RULES = (
         ["test_a_task_cannot_succeed_after_another_branch_has_undone_its_steps"],
     ),
     Mutant(
+        "pool-goes-on-from-an-error-that-is-not-stored",
+        "An error that the task has taken from a pool is stored before the pool's later work.",
+        "client/durable/raised.py::_may_know_in_pool",
+        "later.tick > read and ",
+        "False and ",
+        ["test_a_caught_error_is_stored_before_later_work_of_a_pool"],
+    ),
+    Mutant(
         "handover-hides-an-error",
         "A stopping worker does not suspend a run that is handling an error.",
         f"{RUN}._should_hand_over",
