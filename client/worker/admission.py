@@ -5,6 +5,7 @@ again, they all lose another attempt. So a *suspect*, whose previous attempt end
 runs apart from this worker's other suspects if that has happened twice in a row, or if this is its
 last attempt. Other suspects run together, because most crashes have nothing to do with the jobs.
 A waiting last attempt is reserved and not started, so a crash does not use it up.
+An idle run, which may wait for days, keeps no other from starting.
 
 **Beside itself.** An execution waits while the handler of its earlier attempt is still running.
 
@@ -19,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 from timeball.client.handlers.durable_methods import CRASH_NOTE
 from timeball.client.messages import Claimed
+from timeball.client.worker.idle_leases import is_idle
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
@@ -112,7 +114,8 @@ class Admission:
         if one.lease.delivery.execution_id in interrupted:
             return False
         if one.suspect:
-            if self._suspects and (one.apart or self._suspects[0].apart):
+            working = (each for each in self._suspects if not is_idle(each.lease))
+            if any(one.apart or each.apart for each in working):
                 return False
             self._suspects.append(one)
         if one.apart:

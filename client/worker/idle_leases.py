@@ -27,6 +27,11 @@ _SLOT_WAIT_S = 0.5
 """A run that has no slot after this long asks again, and keeps its place in the line."""
 
 
+def is_idle(lease: Lease) -> bool:
+    """Return whether the run of a lease only waits."""
+    return _IDLE_NOTE in lease.context.notes
+
+
 class IdleLeases:
     """Stands between the durable runs of one worker and `write`. `slots` is by queue."""
 

@@ -9,7 +9,15 @@ import pytest
 
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, MINUTE, started
-from timeball.client import Client, InvalidRequest, TaskFailed, Worker, current_execution, task
+from timeball.client import (
+    Client,
+    InvalidRequest,
+    Retry,
+    TaskFailed,
+    Worker,
+    current_execution,
+    task,
+)
 from timeball.client.testing import VirtualCluster
 
 SECOND = timedelta(seconds=1)
@@ -217,3 +225,26 @@ async def test_it_frees_its_slot_in_a_cluster_that_is_too_old_to_watch(monkeypat
         assert await (await double.submit(client, 1)).result(wait_ms=SECOND) == 2
         await job.send_message("go", 7)
         assert await job.result() == 7
+
+
+async def test_an_idle_run_that_runs_apart_keeps_no_other_crashed_job_waiting():
+    def crash_twice():
+        if (run := current_execution()).attempt <= 2:
+            run.lose("its worker has died")
+            run.raise_if_lost()
+
+    @task(retry=Retry(5, initial_ms=10, max_ms=10))
+    async def waiter() -> None:
+        crash_twice()
+        await receive_unseen(current_execution())
+
+    @task(retry=Retry(5, initial_ms=10, max_ms=10))
+    async def other() -> int:
+        crash_twice()
+        return current_execution().attempt
+
+    async with serving(waiter, other) as (cluster, client):
+        job = await waiter.submit(client)
+        await cluster.advance(seconds=90)
+        assert await job.state() == "suspended"
+        assert await (await other.submit(client)).result(wait_ms=2 * MINUTE) == 3
