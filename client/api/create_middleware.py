@@ -90,7 +90,8 @@ def replayable(method: Method) -> Method:
             return method(client, *args, **kwargs)
 
         is_transactional = getattr(client, "is_transactional", False)  # a handle has none
-        return await through_log(method.__name__, args, kwargs, send, is_transactional)
+        blocking = getattr(client, "_is_blocking", True)
+        return await through_log(method.__name__, args, kwargs, send, is_transactional, blocking)
 
     return cast("Method", call)
 
@@ -101,14 +102,19 @@ async def through_log(
     kwargs: Mapping[str, Any],
     send: Send,
     is_transactional: bool = False,
+    blocking: bool = True,
 ) -> Any:
-    """Return what `send` returns, or what it has returned in an earlier run."""
+    """Return what `send` returns, or what it has returned in an earlier run.
+
+    `blocking` says that the caller may be unable to suspend.
+    """
     context = calling_execution()
     if context is None or LOGGED.get() is context or method not in REPLAYABLE:
         return await send(args, kwargs)
     outer = LOGGED.set(context)
     try:
-        return await context.enqueues().start(method, args, kwargs, send, is_transactional)
+        log = context.enqueues()
+        return await log.start(method, args, kwargs, send, is_transactional, blocking)
     finally:
         with suppress(ValueError):  # an abandoned coroutine is closed in another context
             LOGGED.reset(outer)

@@ -19,6 +19,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import NamedTuple, NoReturn
 
 from timeball.client.durable import branches
@@ -35,8 +36,12 @@ from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
 CANCELLED, DEADLINE, EXPIRED = "$cancelled-", "$deadline-", "$expired-"
 _INTERRUPTED = "$interrupted"
+_CLEANUP = "$cleanup"
 _NAMES_PER_VALUE = 50
 _REPLAY_S = 5.0
+_SETTLE_S, _CATCH_UP_S = 1.0, 30.0
+"""How long after its latest call a clean-up's replay is cancelled although it may be working:
+once it has made the stored calls, and before that."""
 WHY = "the job was cancelled"
 _USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
 
@@ -335,16 +340,34 @@ class Cleanup:
     That is the first call that the cancellation has interrupted, or that has not been made before.
     A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If
     it is a wait that the cancellation has interrupted, it begins again under another name.
-    Nothing is stored about this point, because each replay finds it again.
+    Each replay finds this point again. The fact `$cleanup` separates the calls before it from the
+    clean-up's own.
     """
 
-    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+    ) -> None:
         self.is_due = context.cleaning_up
         self.has_begun = False
         """Whether the cancellation has been raised."""
         self._context = context
         self._table = table
         self._allowed: set[str] = set()
+        self._clock, self._called_s = clock, clock()
+        earlier = takewhile(_CLEANUP.__ne__, list(table.stored) if self.is_due else ())
+        self.unmade = {name for name in earlier if name[0] != "$"}
+        """The calls from before the cancellation that this run has yet to make."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the replay has had its time to get to where it was cancelled."""
+        return self._clock() - self._called_s >= (_CATCH_UP_S if self.unmade else _SETTLE_S)
+
+    def begin(self) -> None:
+        """Record that the cancellation is raised."""
+        self.has_begun = True
+        self.unmade.clear()
+        self._table.add_value_fact(_CLEANUP, True)
 
     def note_call(
         self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]
@@ -352,13 +375,20 @@ class Cleanup:
         """Call this on the stack of the code that makes the call. It may rename the call."""
         if not self.is_due:
             return
+        self.unmade.discard(call.name)
+        self._called_s = self._clock()
         if (stored := self._table.stored.get(call.name)) is None:
-            # `except Exception` catches the cancellation of a plain function, which must not go on.
-            if (self.has_begun and (not blocking or sys.exception())) or self._is_in_finally():
+            if self.allows_new(blocking):
                 self._allowed.add(call.name)
         elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
             call.name = f"$again-{digest_of(call.name)}"
             self._allowed.add(call.name)
+
+    def allows_new(self, blocking: bool) -> bool:
+        """Whether the code on the stack may do what no earlier run has done."""
+        # `except Exception` catches the cancellation of a plain function, which must not go on.
+        is_unwinding = self.has_begun and (not blocking or sys.exception() is not None)
+        return not self.is_due or is_unwinding or self._is_in_finally()
 
     def _is_in_finally(self) -> bool:
         return is_in_finally(
@@ -390,7 +420,7 @@ class Cleanup:
 
     def raise_now(self, blocking: bool) -> NoReturn:
         """Raise the cancellation in the caller alone."""
-        self.has_begun = True
+        self.begin()
         raise ExecutionCancelled(WHY) if blocking else asyncio.CancelledError(WHY)
 
 

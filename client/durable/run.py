@@ -38,6 +38,7 @@ from timeball.client.durable.error_writer import ErrorWriter
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.interruptions import CANCELLED, Cleanup, Interruptions
 from timeball.client.durable.names import Changes, Names, checked_name
+from timeball.client.durable.new_changes import stop_if_unreached
 from timeball.client.durable.raised import (
     KINDS_WITH_EFFECTS,
     Raised,
@@ -108,7 +109,7 @@ class DurableRun:
         self._raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
         self._changes = Changes(self._context, self._table)
-        self._cleanup = Cleanup(self._context, self._table)
+        self._cleanup = Cleanup(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self._limits = TimeLimits(
             self._writer, self._table, self._decision, self._interruptions, self._waits, create
@@ -121,6 +122,7 @@ class DurableRun:
         name = checked_name(name)
         method = "checkpoint" if kind == "value" else kind
         self.refuse_in_checkpoint(f"{method} {name!r}")
+        self._limits.raise_if_left_behind(kind)
         call = CALLS[kind](name, *args)
         call.scoped_name = self.scopes.qualify(name)
         if blocking or not COLLECTING.get():
@@ -190,6 +192,11 @@ class DurableRun:
     def write(self, stream: str, value: Any, value_type: Any) -> None:
         """Append to a stream."""
         self._table.streams.write(stream, value, value_type)
+
+    async def before_change(self, blocking: bool) -> None:
+        """Return if the task may make an enqueue or another change that is not in its log."""
+        if not (self._decision.is_made or self._decision.has_ended):
+            await stop_if_unreached(self._context, self._limits, self._cleanup, blocking)
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -396,13 +403,14 @@ class DurableRun:
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
             interruptions.warn_if_started_over(calls[0].name, timers)
+            self._limits.note_call(calls[0], task)
             await self._limits.raise_if_late(calls, task)
             if task is not None and interruptions.is_held(calls, timers):
                 await self._waits.hold(calls, task)
             if is_cancelled := self._cleanup.stops(calls):
                 if task is None:
                     self._cleanup.raise_now(True)
-                await self._waits.until_cancelled(calls, task, self._cleanup)
+                await self._waits.until_cancelled(calls[0].name, task, self._cleanup)
             if is_new := not any(table.is_settled(call.name) for call in calls):
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self._limits.raise_if_late(calls, task)

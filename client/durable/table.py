@@ -195,12 +195,13 @@ class CheckpointTable:
         return bool(self._due)
 
     async def store_changes(self, outcome: object, blocking: bool) -> None:
-        """If the attempt has failed, store the changes that it made after its last durable call."""
+        """Before a retry or a clean-up, store the changes made after the last durable call."""
         enqueues = self._context.started_work
         is_durable = any(not name.startswith(STREAMS_CHECKPOINT) for name in list(self.stored))
-        if not (isinstance(outcome, Exception) and is_durable and enqueues and enqueues.unstored):
+        if not (is_durable and enqueues and enqueues.unstored) or isinstance(outcome, Snooze):
             return
-        if isinstance(outcome, Snooze) or self._decision.suspension is not None:
+        has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
+        if not (has_failed or self._context.may_finish):
             return
         self._due.clear()  # the other facts matter only to a run that goes on
         with suppress(Exception):  # the task's own error matters more

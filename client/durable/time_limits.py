@@ -6,7 +6,8 @@
 
 A call is *late* if the deadline has passed and the call had not ended by then. An async block is
 cancelled through a `Timer`, like a limit of asyncio (see `interruptions`). Nothing can interrupt a
-thread, so there a late call raises `Expired`, which unwinds to the block.
+thread, so there a late call raises `Expired`, which unwinds to the block. A cancellation misses the
+tasks that the block does not await, as with `as_completed`, so their waits are cancelled here.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
 from itertools import count, dropwhile, takewhile
-from typing import Any
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
@@ -48,6 +50,8 @@ _ENDED = "$ended-"
 _CATCH_UP_S = 60.0
 """How long a block whose deadline has passed may take to replay its stored calls."""
 _CHECK_S = 0.05
+_SPREAD_STEPS = 16
+"""Loop iterations in which a cancellation gets through nested task groups."""
 _SHOWN_CHARS = 60
 
 _AROUND: ContextVar[tuple[TimeLimit, ...]] = ContextVar("timeball_time_limits", default=())
@@ -133,6 +137,21 @@ class TimeLimits:
         """Return the deadlines that no timer enforces for a call in this task or thread."""
         return [limit.call for limit in self.around() if limit.applies_by_raising(task)]
 
+    def raise_if_left_behind(self, kind: str) -> None:
+        """Cancel a task that has outlasted the expired block in which it began, before a wait."""
+        is_left = kind != "value" and any(
+            x.owner is self and x.has_cut_short for x in _AROUND.get()
+        )
+        task = asyncio.current_task() if is_left and current_loop() else None
+        if task is not None and not task.cancelling():  # else it is cleaning up
+            raise asyncio.CancelledError("its time limit has expired")
+
+    def note_call(self, call: DurableCall, task: Task | None) -> None:
+        """Tie a wait to the blocks in which its task has begun."""
+        if task is not None and call.kind != "value":
+            for limit in self.around():
+                limit.waiting[task] = call.name
+
     async def raise_if_late(self, calls: Sequence[DurableCall], task: Task | None) -> None:
         """Raise `Expired` for the earliest limit that has no timer to stop these calls."""
         over = [x for x in self.around() if x.update(calls) and x.applies_by_raising(task)]
@@ -159,12 +178,14 @@ class TimeLimit:
     def __init__(self, owner: TimeLimits, name: str, duration: Duration | datetime) -> None:
         self.owner, self.name = owner, name
         self.call = DeadlineCall(name, duration)
-        self.is_open = False
+        self.is_open = self.has_cut_short = False
         self._stored, self._interruptions = owner.table.stored, owner.interruptions
         self._key = ""
         self._ends_s = 0.0
         self._has_expired = False
         self._to_replay: list[str] | None = None
+        self.waiting: WeakKeyDictionary[Task, str] = WeakKeyDictionary()
+        """The latest wait of each task in the block."""
         self._timer: Timer | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._cancelling: int | None = None
@@ -198,12 +219,13 @@ class TimeLimit:
             return  # the job is cancelled, and its clean-up has a limit of its own
         self._ends_s = owner.clock() + (stored.remaining_ms or 0) / 1_000
         self.is_open = True
-        _AROUND.set((*owner.around(), self))
+        _AROUND.set((*_AROUND.get(), self))
 
     def _close(self, error: BaseException | None) -> None:
         if not self.is_open:
             return
         self.is_open = False
+        _AROUND.set(tuple(x for x in _AROUND.get() if x is not self))
         is_ours = error is None or self._is_unwound_by(error)
         if (timer := self._timer) is not None:
             self._interruptions.declared.pop(timer)
@@ -221,6 +243,8 @@ class TimeLimit:
         else:
             self._note_expiry()
         if timer is not None:
+            self.has_cut_short = True
+            self._cancel_waits(dict(self.waiting))
             self.owner.waits.record(self.settle(False))
         raise BlockTimeout(self.name) from error
 
@@ -258,9 +282,13 @@ class TimeLimit:
 
     # --- replaying ---------------------------------------------------------------------------
 
+    def must_expire(self) -> bool:
+        """Whether the limit has expired in an earlier run, and not yet in this one."""
+        return self._interruptions.must_expire(self._key)
+
     def is_overdue(self) -> bool:
         """Whether the replay has come to where the limit expired in an earlier run."""
-        return self._interruptions.must_expire(self._key) and not self._unmade()
+        return self.must_expire() and not self._unmade()
 
     def _unmade(self) -> bool:
         """Whether a call that an earlier run made before the expiry is still to be made."""
@@ -357,3 +385,22 @@ class TimeLimit:
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         self._has_expired, self._cancelling = True, task.cancelling()
         task.cancel(f"the time limit {self.name!r} has expired")
+        if others := {each: name for each, name in self.waiting.items() if each is not task}:
+            self.owner.waits.record(self._cancel_waits_soon(others))
+
+    async def until_expired(self) -> NoReturn:
+        """Wait for the timer's cancellation, or for the end of a block that leaves the caller."""
+        while self.is_open:  # noqa: ASYNC110
+            await asyncio.sleep(_CHECK_S)
+        raise asyncio.CancelledError(f"the time limit {self.name!r} has expired")
+
+    async def _cancel_waits_soon(self, waiting: dict[Task, str]) -> None:
+        """The block may be slow to end. A second cancellation would interrupt a clean-up."""
+        for _ in range(_SPREAD_STEPS):
+            await asyncio.sleep(0)
+        self._cancel_waits(waiting)
+
+    def _cancel_waits(self, waiting: dict[Task, str]) -> None:
+        for task, name in waiting.items():
+            if name in self._interruptions.unfinished and not task.cancelling():
+                task.cancel(f"the time limit {self.name!r} has expired")

@@ -208,14 +208,14 @@ class Waits:
             self._held -= 1
 
     async def until_cancelled(
-        self, calls: Sequence[DurableCall], task: asyncio.Task[Any], cleanup: Cleanup
+        self, name: str, task: asyncio.Task[Any], cleanup: Cleanup
     ) -> NoReturn:
         """Wait until all branches have replayed what they can; the handler is then cancelled."""
         self._branches.add(task)
         self._to_cancel[task] = cleanup
         try:
             while True:
-                await self._park([call.name for call in calls], _MAX_POLL_MS)
+                await self._park([name], _MAX_POLL_MS)
         finally:
             del self._to_cancel[task]
 
@@ -224,7 +224,7 @@ class Waits:
         cleanup = next(iter(self._to_cancel.values()))
         for task in list(self._to_cancel if cleanup.has_begun else roots):
             task.cancel(WHY)
-        cleanup.has_begun = True
+        cleanup.begin()
 
     async def take_turn(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
         """Wait until the task may see the outcome of a call."""
@@ -442,10 +442,11 @@ class Waits:
             self._limit_patience(asyncio.get_running_loop())
             may_give_up = is_resting and turns.can_give_up()
             return partial(turns.give_up, expiries) if may_give_up else None
+        if (cleanup := next(iter(self._to_cancel.values()), None)) and not self._leaving:
+            is_ready = is_resting or (cleanup.is_overdue and not self._is_busy())
+            return partial(self._cancel, roots) if is_ready else None
         if not is_resting:
             return None
-        if self._to_cancel and not self._leaving:
-            return partial(self._cancel, roots)
         if not self._held:
             return partial(self._suspend, roots, timers)
         has_timers = any(timer not in self._interruptions.declared for timer in timers)

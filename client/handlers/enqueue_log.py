@@ -80,6 +80,7 @@ class Enqueues:
         kwargs: Mapping[str, Any],
         send: Send,
         is_transactional: bool,
+        blocking: bool,
     ) -> Any:
         """Make a client's call, except for what an earlier run has done."""
         inside = INSIDE.get()
@@ -94,15 +95,21 @@ class Enqueues:
                 "a `finally` block, which happens at each suspension. Make the call in a "
                 "checkpoint, or inside `with run.unchecked():` if that is intended"
             )
+
+        async def send_new(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+            if context.durable is not None:
+                await context.durable.before_change(blocking)
+            return await send(args, kwargs)
+
         self.in_flight += 1
         try:
             if method == "create_many" and len(args) + len(kwargs) == 1:
-                return await self._start_many(list(args[0] if args else kwargs["jobs"]), send)
+                return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
                 if method == "send_message" and kwargs.get("message_id") is None:
                     self._warn_if_repeated()
-                self._add(method, request, result := await send(args, kwargs))
+                self._add(method, request, result := await send_new(args, kwargs))
             return result
         finally:
             self.in_flight -= 1

@@ -314,4 +314,28 @@ RULES = (
         "return None",
         ["test_a_replay_that_reads_what_was_not_stored_fails_even_if_it_catches_that"],
     ),
+    Mutant(
+        "replay-enqueues-beyond-an-expiry",
+        "A replay makes no change that a time limit has prevented.",
+        "client/durable/new_changes.py::stop_if_unreached",
+        "if limit.must_expire()",
+        "if False",
+        ["test_a_faster_replay_makes_no_change_that_an_expiry_has_prevented"],
+    ),
+    Mutant(
+        "cleanup-enqueues-beyond-the-cancel",
+        "A clean-up makes no change that the cancellation has prevented.",
+        "client/durable/new_changes.py::stop_if_unreached",
+        "not cleanup.allows_new(is_thread)",
+        "False",
+        ["test_a_cleanup_makes_no_change_that_the_cancellation_has_prevented"],
+    ),
+    Mutant(
+        "leftover-receive-takes-a-message",
+        "A receive that an expired block leaves behind takes no message.",
+        "client/durable/time_limits.py::TimeLimit._cancel_waits",
+        "not task.cancelling()",
+        "False",
+        ["test_a_receive_that_an_expired_block_leaves_behind_takes_no_message"],
+    ),
 )
