@@ -162,3 +162,13 @@ def compiled_modules() -> list[Path]:
     spec.loader.exec_module(setup)
     listed: list[Path] = setup.compiled_modules()
     return listed
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape lone surrogates in captured output, which pytest-xdist cannot send."""
+    report = yield
+    report.sections = [
+        (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
+    ]
+    return report

@@ -129,7 +129,7 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         queue.charged_ms = min(queue.charged_ms, now_ms)
         if queue.window is not None:
             starts = queue.window.stored()
-            queue.window = StartWindow((min(at_ms, now_ms), count) for at_ms, count in starts)
+            queue.window = StartWindow([(min(at_ms, now_ms), count) for at_ms, count in starts])
     for worker, (instruction, since_ms) in store.instructions.items():
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
     for key in store.api_keys:  # an expiry is an absolute time, and stays

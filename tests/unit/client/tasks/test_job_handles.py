@@ -20,6 +20,7 @@ from timeball import (
 )
 from timeball.client import Conflict
 from timeball.client.api.sync_client import run_sync
+from timeball.client.messages import clip
 from timeball.client.transport.flow import HttpCall
 from timeball.testing import ImmediateCluster, RecordingCluster, SyncVirtualCluster, VirtualCluster
 
@@ -138,7 +139,7 @@ def test_no_id_of_other_work_gives_a_handle(cluster):
     for each in ids:
         with pytest.raises(NotFound) as error:
             ingest.job(each)
-        texts.add(str(error.value).replace(repr(each[:80]), ""))
+        texts.add(str(error.value).replace(repr(clip(each, 80)), ""))
     assert len(texts) == 1
     with pytest.raises(TypeError, match="as a string"):
         ingest.job(None)

@@ -119,6 +119,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         # A repeat finds the members and the leader as it wants them.
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
+        "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect
         *("/v1/notification-rules/{name}", "/v1/notification-rules/{name}/test"),  # receipts
