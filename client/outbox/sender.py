@@ -105,12 +105,9 @@ class Sender:
         ]
         large = [row for row in rows if len(row.body) > SMALL_VALUE_BYTES]
         upload_ms = sum(len(row.body) for row in large) * self._slowness // _UPLOAD_BYTES_PER_MS
+        limit: dict[str, Any] = {"timeout_ms": REQUEST_TIMEOUT_MS + upload_ms} if large else {}
         try:
-            sent = self._client.send_outbox_rows(
-                encoded,
-                seen_index=seen_index,
-                timeout_ms=self._client.stepped.timeout_ms + upload_ms,
-            )
+            sent = self._client.send_outbox_rows(encoded, seen_index=seen_index, **limit)
         except StoreUnavailable as error:
             if not large:
                 raise
@@ -134,7 +131,7 @@ class Sender:
         """Pause the queues that have a large row, so that the others get most of the time."""
         if error.__cause__ is None:  # it has not failed, so it may only be slow
             self._slowness = min(2 * self._slowness, _MAX_SLOWNESS)
-        pause_s = 2 * (self._client.stepped.timeout_ms + upload_ms) / 1_000
+        pause_s = 2 * (REQUEST_TIMEOUT_MS + upload_ms) / 1_000
         self._held |= queues
         for queue in sorted(queues):
             self._paused[queue] = (time.monotonic() + pause_s, _MAX_PAUSE_S)

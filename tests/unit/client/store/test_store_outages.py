@@ -125,7 +125,7 @@ def test_a_large_outbox_row_holds_up_only_its_own_queue(tmp_path, monkeypatch):
         outbox = Outbox(str(tmp_path / "app.db"))
         outbox.create_tables()
         client = cluster.client()
-        client.stepped.timeout_ms = 300
+        monkeypatch.setattr("timeball.client.outbox.sender.REQUEST_TIMEOUT_MS", 300)
         with closing(sqlite3.connect(tmp_path / "app.db")) as connection, connection:
             work.using(connection).enqueue(LARGE)
             small.using(connection).enqueue()
