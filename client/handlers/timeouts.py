@@ -17,6 +17,7 @@ from typing import Any
 
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.threads import PoolWork
 
 _MAX_FRAMES = 30
 _CALLERS = ("timeball.client.handlers.executors", "timeball.client.worker.runner")
@@ -80,9 +81,14 @@ def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Fu
 
 def _variables_of(item: object) -> Context:
     """Return the context variables of an executor's work item that `asyncio.to_thread` made."""
-    function = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # before, since 3.14
-    owner = getattr(getattr(function, "func", function), "__self__", None)
-    return owner if isinstance(owner, Context) else Context()
+    function: Any = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # since 3.14
+    if isinstance(_owner_of(function), PoolWork):
+        function = function.args[0]
+    return owner if isinstance(owner := _owner_of(function), Context) else Context()
+
+
+def _owner_of(function: object) -> object:
+    return getattr(getattr(function, "func", function), "__self__", None)
 
 
 def _awaiting(coroutine: object) -> Iterator[FrameType]:

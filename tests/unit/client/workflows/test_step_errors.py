@@ -13,4 +13,4 @@ async def test_step_that_waits_for_a_retry_shows_its_error():
         (lease,) = (await client.claim(worker="w", queue="q", wait_ms=1_000)).executions
         await client.fail([Failure(lease.execution_id, lease.token, "Oops", "x" * 500)])
         step = (await client.workflow(created.workflow_id)).steps["a"]
-        assert (step.state, step.error) == ("scheduled", "Oops: " + "x" * 194)
+        assert (step.state, step.error) == ("scheduled", "Oops: " + "x" * 193 + "…")
