@@ -28,6 +28,7 @@ from timeball.client.messages import (
     CheckpointWrite,
     WaitWatch,
 )
+from timeball.client.transport.scopes import current_loop
 
 _FIRST_S, _MAX_S = 0.1, 1.0
 """The intervals between requests. They double."""
@@ -84,6 +85,10 @@ class Idleness:
             for name in names:
                 self._names.pop(name, None)
                 self.ended.discard(name)
+            timer, is_unused = self._timer, not (self._names or self.is_idle)
+            if is_unused and timer and not asyncio.isfuture(timer) and current_loop() is self._loop:
+                timer.cancel()  # it would keep the values of a run that has suspended
+                self._timer = None
 
     async def check(self, blocking: bool) -> None:
         """Send the next request, if it is due."""

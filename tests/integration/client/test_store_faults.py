@@ -17,7 +17,7 @@ from support.tasks import large
 from timeball.bench.harness.runner import Runner
 from timeball.client import InvalidRequest, OutcomeUnknown, Unavailable
 from timeball.client.messages import Success
-from timeball.client.store.objects import UNUSED
+from timeball.client.store.copies import UNUSED
 from timeball.cluster.dev.time_limits import in_time
 
 TASKS = int(os.environ.get("STORE_TASKS", "6"))

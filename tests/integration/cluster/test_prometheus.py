@@ -19,6 +19,7 @@ import yaml
 
 from support.programs import program
 from timeball.client import Client, Cron, Retry, messages
+from timeball.client.messages import ServedQueue, StoreProblem
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -153,9 +154,11 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         await client.create(queue="mail")  # so that there is an oldest due job
         await client.put_job("digest", queue="reports", schedule=Cron("0 9 1 1 *"))
         await client.pause_queue("reports")  # so that there is an unhealthy schedule
+        failing, served = StoreProblem("/values", "down"), [ServedQueue(queue="stored")]
         documents = (CONFIGS / "alerts.yml").read_text() + GUIDE + REFERENCE
         named = re.findall(r"\btimeball_\w+", documents)
         for name in sorted(set(named)):
+            await client.describe_worker("failing", served, store_problem=failing)
             await values(api, f'count({{__name__=~"{name}(_count)?"}})')
 
         for name in cluster.names[1:]:
