@@ -57,6 +57,10 @@ class Administrator(Client):
                 await self.rng.choice(self._scenarios())()
         except Abandoned:
             await self._cancel_all()
+            if self.doubts:  # a lost request may yet create jobs that its repeat could not
+                while not self.around.is_calm:  # noqa: ASYNC110
+                    await asyncio.sleep(0.5)
+                await self._cancel_all()
         except Contradiction as contradiction:
             if not (self._saw_gap or self._may_have_lost_dead_letters()):
                 self.around.violated(f"idempotency: {contradiction}")
