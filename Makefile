@@ -144,8 +144,8 @@ NEWEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)
 NEWEST_TESTS ?= $(addprefix tests/unit/client/,$(NEWEST_CLIENT_TESTS)) \
 	$(addprefix tests/unit/cluster/,$(NEWEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
-NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,sentry,server]' \
-	anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
+NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
+	anyio django hypothesis numpy 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
 test-newest: $(NEWEST)/.installed
 	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)
 

@@ -236,6 +236,8 @@ def races_threads(thread: threading.Thread) -> bool:
         frame = frame.f_back
     if frame is None or (place := _place_of(frame))[0] != "concurrent.futures._base":
         return False
+    if frame.f_back is not None and _place_of(frame.f_back)[0].startswith("langgraph."):
+        return False  # it applies the results of a step in a fixed order
     return place[1] == "as_completed" or frame.f_locals.get("return_when") == "FIRST_COMPLETED"
 
 
