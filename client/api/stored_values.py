@@ -45,7 +45,7 @@ View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.Paren
 Item = TypeVar("Item", bound=messages.Request)
 
 _MAX_REMEMBERED = 10_000
-_SEARCH_MS = 3_600_000
+MAX_SEARCH_MS = 3_600_000
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
 _LIMITS: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
 """Replaces the client's time limit for the store; see `_limited`."""
@@ -151,11 +151,11 @@ class StoreCalls(BaseClient):
         access = self._access(store, limits, StoreHealth())  # no job waits for it
         return Sweep(access, await self._store_info(), self._unwritten_notes)
 
-    async def _sweep(self, sweep: Sweep) -> StoreCleaned:
+    async def _sweep(self, sweep: Sweep, search_ms: int = MAX_SEARCH_MS) -> StoreCleaned:
         while prefixes := await sweep.next_prefixes():
             body = encode(messages.StoredPrefixes(prefixes))
             call = HttpCall("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
-            await sweep.apply(await self._call(call._replace(wait_ms=_SEARCH_MS, once=True)))
+            await sweep.apply(await self._call(call._replace(wait_ms=search_ms, once=True)))
         return sweep.result
 
     @cached_property

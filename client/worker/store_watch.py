@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from timeball.client.api.client import Client
-from timeball.client.api.stored_values import persistently
+from timeball.client.api.stored_values import MAX_SEARCH_MS, persistently
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError, Unavailable
 from timeball.client.handlers.context import post
 from timeball.client.messages import (
@@ -187,21 +187,26 @@ class StoreWatch:
             self.on_change()
 
     async def _clean(self, store: Store) -> None:
+        """A node that loses power never ends its search, so the wait for one grows from `keep`."""
         client, interval_ms = self._client, store.keep_ms // _SWEEPS_PER_KEEP
+        search_ms = min(store.keep_ms, MAX_SEARCH_MS)
         await asyncio.sleep(client.rng.uniform(0.5, 1) * min(_FIRST_SWEEP_S, interval_ms / 1_000))
         while True:
+            began_ms = client._policy.now_ms()
             try:
                 if await client._find_store() is not store:  # a test cluster has its own
                     return
                 sweep = await client._new_sweep(store)
                 if await sweep.take_turn(interval_ms):
-                    await client._sweep(sweep)
+                    await client._sweep(sweep, search_ms)
                 if deleted := sweep.result.deleted:
                     log.info("deleted %d unused values from the store %s", deleted, store.name)
                 for warning in sweep.result.warnings:
                     log.warning("cleaning up the store %s: %s", store.name, warning)
             except TimeballError as error:
                 log.warning("the store %s is not cleaned up for now: %s", store.name, error)
+                if client._policy.now_ms() - began_ms >= search_ms:
+                    search_ms = min(2 * search_ms, MAX_SEARCH_MS)
             await asyncio.sleep(client.rng.uniform(0.5, 1) * interval_ms / 1_000)
 
 

@@ -7,7 +7,7 @@ import os
 import shutil
 import sqlite3
 import stat
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import timedelta
 
 import pytest
@@ -30,6 +30,7 @@ from timeball.client.store.backends import Directory
 from timeball.client.store.objects import Store
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 from timeball.client.transport.failover import Backoff
+from timeball.cluster.api.endpoints import store as store_endpoints
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 
 LARGE = "x" * 100_000
@@ -365,3 +366,19 @@ async def test_a_run_that_loads_values_still_knows_that_it_follows_a_crash(store
         await job.result()
         [warning] = (await client.execution(job.id)).warnings
         assert "starts over" in warning
+
+
+async def test_the_clean_up_goes_on_after_a_search_that_never_responds(store, monkeypatch):
+    search, hangs = store_endpoints._Search.run, [True]
+
+    async def run(self):
+        await (asyncio.Event().wait() if hangs and hangs.pop() else search(self))
+
+    monkeypatch.setattr(store_endpoints._Search, "run", run)
+    monkeypatch.setenv("TIMEBALL_STORE", f"{store.root}?keep=10s")
+    async with VirtualCluster(tasks=[work], temporary_store=False) as cluster:
+        services = cluster._node.group.services
+        object.__setattr__(services, "store_search_lock", nullcontext())  # as with another node
+        await upload_unused(cluster.client(), 1)
+        await cluster.advance(seconds=90)
+        assert (hangs, objects_in(store.url)) == ([], [])
