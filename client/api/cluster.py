@@ -79,10 +79,8 @@ class ClusterCalls(BaseClient):
         return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
 
     async def findings(self) -> messages.FindingList:
-        """Return what needs attention."""
-        return await self._get(
-            "/v1/attention", messages.FindingList, **self._freshness("applied", 0)
-        )
+        """Return what needs attention. It needs no quorum, so it may then be out of date."""
+        return await self._get("/v1/attention", messages.FindingList)
 
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""

@@ -86,8 +86,8 @@ class StoreCalls(BaseClient):
                     f"none: {HOW_TO_SET}, the same as where the value was written"
                 )
             access = self._access(store, limits)
-            data = await copies.read(access, digest)
-            value = await access.compute(partial(msgspec.msgpack.decode, data))
+            data = [await copies.read(access, digest)]  # the thread may outlive its work
+            value = await access.compute(lambda: msgspec.msgpack.decode(data.pop()))
         literal = references.target_of(value)[1] if is_reference(value) else None
         return value if literal is None else msgspec.msgpack.decode(literal)
 
