@@ -206,6 +206,7 @@ class Director(DurableClient):
         sent_ms = self.around.true_ms()
         answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
         if self.is_full(answer):
+            self._refused = None  # or it would stand in for the awaited message, which has room
             return
         self._raise_if_gone(answer)
         self._refused = None if isinstance(answer, messages.MessageSent) else message
