@@ -175,7 +175,7 @@ def _none_waits() -> list[Patch]:
 def _limits_forgotten() -> list[Patch]:
     """Neither the leader nor the state enforces queue limits."""
     return [
-        (leases, "admit", lambda _store, _execution: True),
+        (leases, "admit", lambda *_: True),
         (QueueLimiter, "room", lambda _gate, _now_ms: 1_000),
     ]
 

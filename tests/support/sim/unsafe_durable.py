@@ -110,9 +110,9 @@ def _deadlines_are_rounded() -> list[Patch]:
 def _call_creates_two_children() -> list[Patch]:
     call = children.call
 
-    def twice(store: Any, parent: Any, pending: Checkpoint, new: Any) -> Checkpoint:
+    def twice(store: Any, parent: Any, pending: Checkpoint, new: Any, shared: Any) -> Checkpoint:
         jobs.create_accepted(store, new)
-        return call(store, parent, pending, new)
+        return call(store, parent, pending, new, shared)
 
     return [(children, "call", twice)]
 

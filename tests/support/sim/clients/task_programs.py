@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import NamedTuple
 
 from support.sim.checks.streams import ITEMS, STREAM, is_streaming
@@ -180,7 +181,7 @@ async def _race(name: str, delay_ms: int, is_passive: bool) -> str | None:
     async def racer(kind: str) -> str:
         with run.scope(kind):
             if kind == "sleep":
-                await run.sleep("wait", delay_ms)
+                await run.sleep("wait", timedelta(milliseconds=delay_ms))
             elif kind == "message":
                 WORLD.get().request_message(run.execution_id, name, delay_ms)
                 await run.receive(name, str)
