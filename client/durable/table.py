@@ -115,7 +115,7 @@ class CheckpointTable:
             raise
         except (InvalidRequest, Conflict) as error:
             return await self._refused(call, fields, blocking, error)
-        if result.cancel_requested and not context.is_interrupted:  # a process is told later
+        if result.cancel_requested and not context.is_interrupted:  # a process learns it later
             context.cancel(result.cleans_up)
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":

@@ -290,7 +290,7 @@ class DurableMethods:
         return "" if scope is None else scope.path
 
     def next_name(self, name: str, /) -> str:
-        """Return `name`, then "name 2" and so on, counted in each scope and anew in each replay.
+        """Return `name`, then "name 2" and so on, counted in each scope and again in each replay.
 
         This is for integrations with libraries that make one call after another, but from changing
         asyncio tasks or threads. A replay must ask in the same order, which nothing checks.

@@ -201,7 +201,7 @@ def _result_type(method: str) -> Any:
 
 
 def _as_dict(result: Any) -> dict[str, Any]:
-    if isinstance(result, ApiKeyCreated):  # whoever may read the job may read its checkpoints
+    if isinstance(result, ApiKeyCreated):  # a job's readers can read its checkpoints
         result = msgspec.structs.replace(result, key=None)
     plain = msgspec.to_builtins(result)
     return plain if isinstance(plain, dict) else {_OTHER: plain}
