@@ -31,6 +31,7 @@ from timeball.client.errors import TimeballError as TimeballError
 from timeball.client.errors import TooLarge as TooLarge
 from timeball.client.errors import Unauthenticated as Unauthenticated
 from timeball.client.errors import Unavailable as Unavailable
+from timeball.client.limits import Limit as Limit
 from timeball.client.messages import After as After
 from timeball.client.messages import ApiKeyCreated as ApiKeyCreated
 from timeball.client.messages import ApiKeyRole as ApiKeyRole
@@ -71,6 +72,7 @@ from timeball.client.messages import JobExplained as JobExplained
 from timeball.client.messages import JobTriggered as JobTriggered
 from timeball.client.messages import JobView as JobView
 from timeball.client.messages import LeftAlone as LeftAlone
+from timeball.client.messages import LimitUse as LimitUse
 from timeball.client.messages import MessageSent as MessageSent
 from timeball.client.messages import MessageView as MessageView
 from timeball.client.messages import NewJob as NewJob

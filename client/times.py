@@ -1,7 +1,7 @@
 """Converts Python's time types to their wire forms: timestamps, milliseconds and zone names.
 
-The exception classes of a retry policy become their names in the same pass. The client does the
-conversion, so it works with nodes of any release.
+In the same pass, the exception classes of a retry policy become their names, and each `Limit` its
+key and cost. The client does the conversion, so it works with nodes of any release.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import msgspec
 from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.limits import Limit
 from timeball.client.messages import After, At, Request
 from timeball.client.messages import Duration as Duration
 from timeball.client.messages import Time as Time
@@ -193,6 +194,11 @@ def _error_name(value: Any, field: str) -> Any:
     return value.__qualname__ if isinstance(value, type) else value
 
 
+def _limit(value: Any, _field: str) -> Any:
+    limit = Limit(value) if isinstance(value, str) else value
+    return limit.use() if isinstance(limit, Limit) else value
+
+
 def _expression(value: Any, field: str) -> Any:
     if isinstance(value, str) and (hint := quartz_hint(value)):
         warnings.warn(f"{field}: {hint}", ScheduleWarning, stacklevel=caller_level())
@@ -230,6 +236,7 @@ _CONVERTERS: dict[str, _Convert] = {
     "schedule": _schedule,
     "expression": _expression,
     "dates": _date,
+    "limits": _limit,
     "non_retryable_errors": _error_name,
     "time_zone": zone_name,
 }

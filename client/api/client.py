@@ -194,6 +194,7 @@ class Client(
             task: The name of what the job runs. `@task` jobs have it without this argument.
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
             hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
+            limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
         Raises:

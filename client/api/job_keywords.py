@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from timeball.client import celery_names
+from timeball.client.limits import as_limits
 from timeball.client.messages import Debounce, Duration, Idempotency, NewJob, Retry, Schedule, Time
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
@@ -56,7 +57,7 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
 
     Raises TypeError, naming `caller`, for a keyword that is not allowed.
     """
-    fields = {}
+    fields: dict[str, Any] = {}
     for name, value in given.items():
         if name not in allowed:
             if hint := celery_names.OPTIONS.get(name):
@@ -65,7 +66,9 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
                 f"{caller}: unknown option {name!r}{suggestion(name, allowed)}; "
                 f"allowed: {', '.join(allowed)}"
             )
-        if name in _TAG_FIELDS:
+        if name == "limits":
+            fields[name] = as_limits(value)
+        elif name in _TAG_FIELDS:
             fields[name] = as_tags(name, value)
         elif value is not None or name != "retry":
             fields[name] = value

@@ -27,6 +27,7 @@ from timeball.client.messages.base import (
     Time,
 )
 from timeball.client.messages.durations import PlainDurations
+from timeball.client.messages.limits import LimitUse
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
@@ -259,6 +260,7 @@ class JobView(Answer, frozen=True):
     """How many of the scheduled executions are suspended."""
     cleanup_timeout_ms: int | None = None
     hold_key: bool | None = None
+    limits: tuple[LimitUse, ...] = ()
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

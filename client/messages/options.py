@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
 from timeball.client.messages.base import MAX_DELAY_MS, Duration, Request
+from timeball.client.messages.limits import LimitUses
 
 MAX_TAG = 64
 MAX_TAGS = 16
@@ -34,6 +35,7 @@ class JobOptions(Request, frozen=True, kw_only=True):
     execution is skipped if no attempt has started `expires_after_ms` after its nominal time, and no
     retry starts after that. `task` names what the job runs; workers that list their tasks receive
     it only if they have that one. It defaults to the name in a payload `{"task": …, "args": …}`.
+    An attempt starts only when all of the job's `limits` allow it.
 
     Two settings are for durable tasks. After a cancellation, one with `cleanup_timeout_ms` resumes
     for at most that long, to clean up. One with `hold_key` keeps its `concurrency_key` while it
@@ -47,6 +49,7 @@ class JobOptions(Request, frozen=True, kw_only=True):
     task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
     cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     hold_key: bool | None = None
+    limits: LimitUses = ()
 
 
 class JobOptionKeywords(TypedDict, total=False):
@@ -59,3 +62,4 @@ class JobOptionKeywords(TypedDict, total=False):
     task: str
     cleanup_timeout_ms: Duration | None
     hold_key: bool | None
+    limits: Sequence[Any]

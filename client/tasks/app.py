@@ -26,6 +26,7 @@ from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.limits import LimitMethods
 from timeball.client.tasks.options import RunSettings, TaskDefaults, TaskKeywords
 from timeball.client.tasks.queues import QueueMethods
 from timeball.client.times import caller_level
@@ -41,7 +42,7 @@ _SCRIPTS = ("__main__", "__mp_main__")
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
 
 
-class App(HookMethods, QueueMethods):
+class App(HookMethods, QueueMethods, LimitMethods):
     """The tasks of one application: ``app = App("shop", queue="shop")``, then ``@app.task``.
 
     An app has no connection. Its tasks use the current client; see `configure`.
@@ -100,6 +101,7 @@ class App(HookMethods, QueueMethods):
         self._defaults = job_fields(given, allowed, f"app {name!r}")
         self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
         self._queues = {}
+        self._limits = {}
         self._tasks: dict[str, Task[..., Any]] = {}
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
         """For each name and alias, its task and the import that defined it."""

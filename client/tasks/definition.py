@@ -40,6 +40,7 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.limits import check_limits, limits_of_call, with_call_limits
 from timeball.client.tasks.options import (
     DECORATOR_ONLY,
     CallOptions,
@@ -137,6 +138,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self._parameters = Parameters(function, self.name, sensitive)
         self.sensitive = self._parameters.sensitive
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
+        check_limits(self.options.get("limits"), self._parameters, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
@@ -175,6 +177,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         """
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
         checked = checked_options(with_start(options), self.name, ["delay", "run_at", "headers"])
+        check_limits(checked.get("limits"), self._parameters, self.name)
         if self._limits is not None:
             self._limits.hard_timeout(checked.get("timeout_ms"))
         changed: Task[P, R] = object.__new__(type(self))
@@ -225,11 +228,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 f"{type(client).__name__}; write {self.name}.submit(client, ...)"
             )
         payload = self._envelope(args, kwargs)
+        options: Mapping[str, Any] = self.options
+        if "limits" in options:
+            options = with_call_limits(options, self._parameters, args, kwargs)
         if "schedule" in self.declared_options and (forms := self._declarations(payload)):
-            create = partial(self._submit_declared, client, forms, payload)
+            create = partial(self._submit_declared, client, forms, payload, options)
             return self._bound(client, create, is_declared=True)
         target = client if self.app is None else creator(self.app, client)
-        create = partial(target.create, payload=payload, **self.options)
+        create = partial(target.create, payload=payload, **options)
         if needs_preparing(self):
             create = partial(create_prepared, client, self, create)
         return self._bound(client, create)
@@ -267,7 +273,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         jobs = []
         for index, call in enumerate(calls):
             try:
-                jobs.append(NewJob(payload=self._envelope_of_call(call), **options))
+                jobs.append(self._job_of_call(call, options))
             except (TypeError, InvalidRequest) as error:
                 error.add_note(f"In calls[{index}]; nothing was submitted.")
                 raise
@@ -368,6 +374,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                     "client.put_job(name, schedule=..., steps=workflow.steps)"
                 )
             del options["schedule"]
+        if limits := options.get("limits"):
+            options["limits"] = limits_of_call(limits, self._parameters, sent, inputs)
         for guard in guards.ACTIVE:
             guard.note_task(self)
         call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
@@ -424,13 +432,18 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if recurs and not call.args and given.keys() <= DECLARABLE:
             with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
                 module, names = owner_module(self, self.__module__), (self.name, *self.aliases)
-                return [declared_job(module, Envelope(name), given) for name in names]
+                options = with_call_limits(given, self._parameters)
+                return [declared_job(module, Envelope(name), options) for name in names]
         return []
 
     def _submit_declared(
-        self, client: Client | SyncClient, forms: Sequence[DeclaredJob], call: Envelope
+        self,
+        client: Client | SyncClient,
+        forms: Sequence[DeclaredJob],
+        call: Envelope,
+        given: Mapping[str, Any],
     ) -> Any:
-        options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
+        options = {k: v for k, v in given.items() if v is not None}
         request_id = options.pop("request_id", None)
 
         def create(job: NewJob) -> Any:
@@ -440,15 +453,17 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
 
         return around_create(self.app, client, create, NewJob(payload=call, **options))
 
-    def _envelope_of_call(self, call: CallArguments) -> Envelope:
-        if isinstance(call, tuple):
-            return self._envelope(call, {})
-        if isinstance(call, Mapping):
-            return self._envelope((), dict(call))
-        raise TypeError(
-            f"{self.name}: a call is a dict of keyword arguments or a tuple of positional "
-            f"arguments, got {type(call).__name__}; for one argument write (value,)"
-        )
+    def _job_of_call(self, call: CallArguments, options: Mapping[str, Any]) -> NewJob:
+        if not isinstance(call, tuple | Mapping):
+            raise TypeError(
+                f"{self.name}: a call is a dict of keyword arguments or a tuple of positional "
+                f"arguments, got {type(call).__name__}; for one argument write (value,)"
+            )
+        args, kwargs = (call, {}) if isinstance(call, tuple) else ((), dict(call))
+        payload = self._envelope(args, kwargs)
+        if "limits" in options:
+            options = with_call_limits(options, self._parameters, args, kwargs)
+        return NewJob(payload=payload, **options)
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
         may_be_simple = self._limits is None and not self.sensitive

@@ -25,6 +25,7 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
+from timeball.client.tasks.limits import with_call_limits
 from timeball.client.tasks.schedules import DeclaredSchedule
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
@@ -186,7 +187,11 @@ def _why_not_declared(task: Task[..., Any]) -> str:
 
 def _own_job(task: Task[..., Any], name: str) -> DeclaredJob:
     """Declare the schedule in a task's decorator, as a call of `name`."""
-    options = {key: value for key, value in task.declared_options.items() if key in DECLARABLE}
+    try:
+        given = with_call_limits(task.declared_options, task._parameters)
+    except (InvalidRequest, TypeError) as error:
+        raise InvalidSchedule(task, str(error), "") from error
+    options = {key: value for key, value in given.items() if key in DECLARABLE}
     return _declared_job(task, DeclaredSchedule("", task.__module__, Envelope(name), options))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -16,6 +16,8 @@ from timeball.client.times import duration_ms, normalized
 
 if TYPE_CHECKING:
     from timeball.client.tasks.definition import Task
+
+M = TypeVar("M", bound=msgspec.Struct)
 
 
 class QueueMethods:
@@ -67,44 +69,48 @@ class QueueMethods:
             archive_keep_ms=None if archive_keep is None else duration_ms(archive_keep, ""),
             archive_max_bytes=archive_max_bytes,
         )
-        new = _validated(DeclaredQueue(name, self.name, normalized(limits)))
+        new = validated(DeclaredQueue(name, self.name, normalized(limits)), f"queue {name!r}")
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._queues.get(name, (new, None))
-        is_reload = origin is not old_origin and _module(origin) == _module(old_origin)
-        if old != new and not is_reload:
+        if old != new and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares queue {name!r} twice: use one call")
         self._queues[name] = new, origin
         if max_concurrency_per_key:
             expect_key_limit(name)
 
 
-def _module(spec: object) -> str | None:
-    return getattr(spec, "name", None)
+def is_reload(spec: object, earlier: object) -> bool:
+    """Return whether two `__spec__`s belong to different imports of one module."""
+    return spec is not earlier and getattr(spec, "name", None) == getattr(earlier, "name", None)
 
 
-def _validated(declared: DeclaredQueue) -> DeclaredQueue:
-    document = msgspec.to_builtins(declared, enc_hook=repr)
+def validated(message: M, subject: str) -> M:
+    """Check a message as a node would. Raises ValueError, naming `subject`."""
+    document = msgspec.to_builtins(message, enc_hook=repr)
     try:
-        return msgspec.convert(document, DeclaredQueue)
+        return msgspec.convert(document, type(message))
     except msgspec.ValidationError as error:
-        field, detail = explain(error, DeclaredQueue, document)
-        field = field.removeprefix("limits.")
-        raise ValueError(f"queue {declared.queue!r}: {field}: {detail}") from None
+        field, detail = explain(error, type(message), document)
+        raise ValueError(f"{subject}: {field.removeprefix('limits.')}: {detail}") from None
 
 
-def queue_declarations(
-    tasks: Sequence[Task[..., Any]], modules: Iterable[str] = (), *, only_used: bool = True
-) -> QueueDeclarations:
-    """Return the request for the queues of these tasks, or for all queues that their apps declare.
+def apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[QueueMethods]:
+    """Return the apps of the tasks, and those in `modules`.
 
-    The apps are those of the tasks, and those in `modules`. A task without one, such as Django's,
-    contributes the apps in its own module.
+    A task without an app, such as Django's, contributes the apps in its own module.
     """
     found: list[Any] = [task.app for task in tasks]
     for name in sorted({*modules, *(task.__module__ for task in tasks if task.app is None)}):
         found += list(getattr(sys.modules.get(name), "__dict__", {}).values())
     # `isinstance` would evaluate a lazy object.
-    apps = dict.fromkeys(each for each in found if issubclass(type(each), QueueMethods))
+    return list(dict.fromkeys(each for each in found if issubclass(type(each), QueueMethods)))
+
+
+def queue_declarations(
+    tasks: Sequence[Task[..., Any]], modules: Iterable[str] = (), *, only_used: bool = True
+) -> QueueDeclarations:
+    """Return the request for the queues of these tasks, or for all that their apps declare."""
+    apps = apps_of(tasks, modules)
     used = {task.queue for task in tasks}
     declared = [each for app in apps for each, _ in app._queues.values()]
     declared = [each for each in declared if each.queue in used or not only_used]

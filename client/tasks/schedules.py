@@ -35,6 +35,7 @@ from timeball.client.tasks.declared_job import (
     without_pile_up,
 )
 from timeball.client.tasks.envelope import Envelope
+from timeball.client.tasks.limits import with_call_limits
 from timeball.client.tasks.options import warn_if_seconds
 from timeball.client.times import caller_level, normalized
 
@@ -82,7 +83,7 @@ class ScheduleMethods(Generic[P]):
                 f"{task.name}: workers declare schedules when they start; in a task, use "
                 "put_schedule"
             )
-        options, call = _options(task, schedule), task.envelope(*args, **kwargs)
+        options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
         new = DeclaredSchedule(_job_name(task, name), module, call, options)
         if new in self.declared_schedules:  # the module runs again, as it does after a reload
             return
@@ -250,7 +251,9 @@ def _job_name(task: Any, name: str) -> str:
     return name_of(task.queue, name, _HASH_CHARS)
 
 
-def _options(task: Any, schedule: Timetable) -> dict[str, Any]:
+def _options(
+    task: Any, schedule: Timetable, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return the task's options for a job with this schedule. Raises TypeError."""
     if not isinstance(schedule, Recurring):
         raise TypeError(
@@ -262,7 +265,8 @@ def _options(task: Any, schedule: Timetable) -> dict[str, Any]:
         raise TypeError(
             f"{task.name}: {extra} does not apply to a schedule; use with_options({extra}=None)"
         )
-    options = {k: v for k, v in task.options.items() if k in DECLARABLE and v is not None}
+    given = with_call_limits(task.options, task._parameters, args, kwargs)
+    options = {k: v for k, v in given.items() if k in DECLARABLE and v is not None}
     return {**options, "schedule": schedule if task.app is None else without_pile_up(schedule)}
 
 
@@ -270,7 +274,7 @@ def _job(
     task: Any, schedule: Timetable, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the keywords of `put_job`."""
-    options, call = _options(task, schedule), task.envelope(*args, **kwargs)
+    options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
     tags = (*options.get("tags", ()), OWNER_TAG + _owner(task.name))
     return {**options, "tags": tags, "payload": call}
 

@@ -65,6 +65,7 @@ PAGES = {
     "workflows": Page(
         "Workflows", {CLIENT: "Workflow Step SyncWorkflowRun WorkflowRun WorkflowFailed"}
     ),
+    "limits": Page("Limits", {CLIENT: "Limit LimitUse"}),
     "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
     "notifications": Page(
         "Notifications",

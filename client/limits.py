@@ -1,0 +1,226 @@
+"""`Limit`: a named limit in code, and how a call gives it a key and a cost."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import inspect
+import math
+import numbers
+import re
+from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime
+from enum import Enum
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import (
+    MAX_COST,
+    MAX_JOB_LIMITS,
+    MAX_LIMIT_KEY,
+    NAME_RULE,
+    QUEUE_NAME,
+    DeclaredLimit,
+    LimitUse,
+)
+
+_KEY_TYPES = "a string, an integer, a UUID, a date, an enum, None or a tuple of those"
+
+
+class _FromCall(NamedTuple):
+    """A value that `compute` derives from the arguments `names`; None stands for all of them."""
+
+    names: tuple[str, ...] | None
+    compute: Callable[..., object]
+    text: str
+
+    def value(self, arguments: Mapping[str, Any]) -> object:
+        names = arguments if self.names is None else self.names
+        return self.compute(**{name: arguments[name] for name in names})
+
+
+class Limit:
+    """A named limit, with the key and the cost of one use. `App.limit` declares one.
+
+    ``Limit("tokens")`` refers to a limit that another program or an operator has set. The methods
+    return a copy, and can be chained: ``tenant.per("customer").cost(5)``.
+
+    Args:
+        name: The limit's name.
+        sensitive: Send each key as its SHA-256 digest. All users of the limit must agree on this.
+
+    Attributes:
+        name: The limit's name.
+    """
+
+    def __init__(self, name: str, *, sensitive: bool = False) -> None:
+        if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
+            raise ValueError(f"the name of a limit must be {NAME_RULE}, got {name!r}")
+        self.name = name
+        self.sensitive = sensitive
+        self.declaration: DeclaredLimit | None = None
+        self._key: str | _FromCall | None = None
+        self._cost: int | _FromCall = 1
+
+    def __repr__(self) -> str:
+        key = getattr(self._key, "text", self._key)
+        shown = "" if key is None else f" {'key' if key is self._key else 'per'} {key!r}"
+        return f"<limit {self.name!r}{shown}, cost {getattr(self._cost, 'text', self._cost)}>"
+
+    def per(self, argument: str | Callable[..., object], /) -> Limit:
+        """Give each value of a task's argument an allowance of its own.
+
+        `argument` is its name, a path such as "order.customer", or a function whose parameters are
+        named after the arguments that it needs. The value becomes a key as in `key`.
+        """
+        return self._with(_key=self._from_call(argument, "per"))
+
+    def key(self, value: object, /) -> Limit:
+        """Use the allowance of this key: ``tenant.key("acme")``.
+
+        A key is text, so 42 and "42" are the same key, as are a UUID and its string, and an enum
+        and its value. A tuple's parts are joined with "/". None is the key of jobs without one.
+        Raises TypeError for any other type.
+        """
+        return self._with(_key=self._key_text(value))
+
+    def cost(self, amount: float | str | Callable[..., float], /) -> Limit:
+        """Charge this much to the rate, instead of 1. It is rounded up, to at least 1.
+
+        `amount` is a number, or comes from a task's arguments as in `per`.
+        """
+        if isinstance(amount, str) or callable(amount):
+            return self._with(_cost=self._from_call(amount, "cost"))
+        return self._with(_cost=self._whole_cost(amount))
+
+    @property
+    def key_arguments(self) -> tuple[str, ...]:
+        """The arguments that the key is known to come from."""
+        return (self._key.names or ()) if isinstance(self._key, _FromCall) else ()
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """The arguments that the key or the cost is known to come from."""
+        of_cost = (self._cost.names or ()) if isinstance(self._cost, _FromCall) else ()
+        return (*self.key_arguments, *of_cost)
+
+    def use(self, arguments: Mapping[str, Any] | None = None) -> LimitUse:
+        """Return the key and the cost for a call. Raises TypeError or `InvalidRequest`."""
+        key, cost = self._key, self._cost
+        if isinstance(key, _FromCall):
+            key = self._key_text(self._value(key, arguments))
+        if isinstance(cost, _FromCall):
+            cost = self._whole_cost(self._value(cost, arguments))
+        return LimitUse(self.name, key or "", cost)
+
+    def _with(self, **changes: object) -> Limit:
+        changed = copy.copy(self)
+        vars(changed).update(changes)
+        return changed
+
+    def _value(self, source: _FromCall, arguments: Mapping[str, Any] | None) -> object:
+        if arguments is None:
+            raise TypeError(
+                f"limit {self.name!r} takes {source.text!r} from a task's arguments, but there are "
+                "none here; pass the value with .key(value) or .cost(number)"
+            )
+        for name in source.names or ():
+            if name not in arguments:
+                raise TypeError(f"limit {self.name!r} needs the argument {name!r}; pass it")
+        return source.value(arguments)
+
+    def _from_call(self, source: object, method: str) -> _FromCall:
+        if isinstance(source, str):
+            name, *path = source.split(".")
+            return _FromCall((name,), lambda **one: self._follow(one[name], path, source), source)
+        if not callable(source):
+            raise TypeError(
+                f"limit {self.name!r}: {method} takes an argument's name or a function, got "
+                f"{type(source).__name__}; for a fixed key, use .key(value)"
+            )
+        parameters = inspect.signature(source).parameters.values()
+        if inspect.iscoroutinefunction(source) or any(
+            each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL) for each in parameters
+        ):
+            raise TypeError(
+                f"limit {self.name!r}: {method} takes a plain function whose parameters are named "
+                "after the task's, such as `lambda prompt: len(prompt)`"
+            )
+        takes_all = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        names = None if takes_all else tuple(each.name for each in parameters)
+        return _FromCall(names, source, getattr(source, "__name__", "function"))
+
+    def _follow(self, value: Any, path: list[str], text: str) -> object:
+        for field in path:
+            try:
+                value = value[field] if isinstance(value, Mapping) else getattr(value, field)
+            except (KeyError, AttributeError):
+                raise TypeError(f"limit {self.name!r}: the arguments have no {text!r}") from None
+        return value
+
+    def _key_text(self, value: object) -> str:
+        if isinstance(value, tuple):
+            parts = [self._part(each).replace("%", "%25").replace("/", "%2F") for each in value]
+            text = "/".join(parts)
+        else:
+            text = self._part(value)
+        encoded = text.encode(errors="surrogatepass")
+        if text and self.sensitive:
+            return hashlib.sha256(encoded).hexdigest()
+        readable = text.encode(errors="replace").decode()
+        if readable == text and len(text) <= MAX_LIMIT_KEY:
+            return text
+        return f"{readable[: MAX_LIMIT_KEY - 33]}#{hashlib.sha256(encoded).hexdigest()[:32]}"
+
+    def _part(self, value: object) -> str:
+        if isinstance(value, Enum):
+            value = value.value
+        if value is None:
+            return ""
+        if isinstance(value, str):
+            return str.__str__(value)
+        if isinstance(value, bool):
+            return "true" if value else "false"
+        if isinstance(value, numbers.Integral):
+            return str(int(value))
+        if isinstance(value, UUID | date) and not isinstance(value, datetime):
+            return str(value)
+        raise TypeError(
+            f"limit {self.name!r}: a key is {_KEY_TYPES}, got {type(value).__name__}; choose a "
+            'field, as in per("order.customer"), or convert it in a function'
+        )
+
+    def _whole_cost(self, amount: Any) -> int:
+        if isinstance(amount, bool) or not isinstance(amount, numbers.Real):
+            raise TypeError(f"limit {self.name!r}: a cost is a number, got {type(amount).__name__}")
+        if not 0 <= float(amount) <= MAX_COST:
+            detail = f"the cost for limit {self.name!r} must be 0 to {MAX_COST:,}, got {amount}"
+            raise InvalidRequest.at("limits", detail)
+        return max(math.ceil(amount), 1)
+
+
+AnyLimit = Limit | LimitUse | str
+"""An item of the option `limits`. A string is a limit's name."""
+
+
+def as_limits(given: object) -> tuple[Limit | LimitUse, ...]:
+    """Check the option `limits`. Raises TypeError or ValueError."""
+    if given is None:
+        return ()
+    if isinstance(given, AnyLimit | Mapping) or not isinstance(given, Iterable):
+        raise TypeError(f"limits takes a list, such as [{given!r}]")
+    limits = tuple(Limit(each) if isinstance(each, str) else each for each in given)
+    for each in limits:
+        if not isinstance(each, Limit | LimitUse):
+            raise TypeError(f"limits takes what app.limit(...) returns, got {each!r}")
+    if len(limits) > MAX_JOB_LIMITS:
+        raise ValueError(f"a job can have at most {MAX_JOB_LIMITS} limits, got {len(limits)}")
+    return limits
+
+
+def resolve_limits(
+    limits: Iterable[AnyLimit], arguments: Mapping[str, Any] | None = None
+) -> tuple[LimitUse, ...]:
+    """Return limits as they are sent. `arguments` are those of a task's call, with defaults."""
+    return tuple(one.use(arguments) if isinstance(one, Limit) else one for one in as_limits(limits))
