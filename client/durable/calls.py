@@ -307,9 +307,13 @@ class ChildCall(DurableCall):
             raise self.mismatch(error) from None
 
 
-CALLS: dict[CheckpointKind, Callable[..., DurableCall]] = {
-    each.kind: each for each in (ValueCall, SleepCall, ReceiveCall, ChildCall)
+CALLS: dict[str, type[DurableCall]] = {
+    "checkpoint": ValueCall,
+    "sleep": SleepCall,
+    "receive": ReceiveCall,
+    "call": ChildCall,
 }
+"""The class of call that each method of `ExecutionContext` makes."""
 
 
 def digest_of(name: str) -> str:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from timeball.client.messages import MAX_DELAY_MS, CheckpointKind, Delivery, NewJob, Suspension
+from timeball.client.messages import MAX_DELAY_MS, Delivery, NewJob, Suspension
 from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
 from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
@@ -97,7 +97,7 @@ class Durable(Protocol):
 
     @property
     def suspension(self) -> Suspension | None: ...
-    def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
+    def start(self, method: str, blocking: bool, name: str, *args: Any) -> Any: ...
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
     @property
     def scopes(self) -> OpenScopes: ...
@@ -151,7 +151,7 @@ class DurableMethods:
             CheckpointMismatch: The stored value does not fit the annotation, or `name` repeats and
                 its value was stored for other arguments.
         """
-        return self.start_durable().start("value", False, name, function, args, kwargs)
+        return self.start_durable().start("checkpoint", False, name, function, args, kwargs)
 
     def sleep(self, name: str, duration_ms: Duration | datetime, /) -> Coroutine[Any, Any, None]:
         """Suspend for milliseconds or a timedelta from the first call, or until a datetime."""
@@ -361,7 +361,7 @@ class BlockingCalls:
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Like `ExecutionContext.checkpoint`. A plain function runs in this thread."""
-        return self._durable.start("value", True, name, function, args, kwargs)
+        return self._durable.start("checkpoint", True, name, function, args, kwargs)
 
     def sleep(self, name: str, duration_ms: Duration | datetime, /) -> None:
         """Like `ExecutionContext.sleep`."""

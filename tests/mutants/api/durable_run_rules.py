@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-RUN = "client/durable/run.py::DurableRun"
+PERFORMER = "client/durable/performer.py::Performer"
 WAITS = "client/durable/waits.py::Waits"
 NAMES = "client/durable/names.py::Names.number"
 INTERRUPTIONS = "client/durable/interruptions.py::Interruptions"
@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "replay-runs-a-stored-checkpoint",
         "The function of a stored checkpoint does not run again.",
-        f"{RUN}._finish",
+        f"{PERFORMER}._finish",
         "if is_new := not any(table.is_settled(call.name) for call in calls):",
         "table.stored.pop(calls[0].name, None)\n            if is_new := True:",
         ["test_a_task_resumes_with_its_stored_values_and_uses_one_attempt"],
@@ -37,16 +37,16 @@ RULES = (
     Mutant(
         "replay-succeeds-after-its-steps-were-undone",
         "The error of a checkpoint is stored before the task goes on.",
-        f"{RUN}._settle",
-        "await self._errors.store(self._raised, blocking)",
+        f"{PERFORMER}._settle",
+        "await self.errors.store(self.raised, blocking)",
         "pass",
         ["test_a_resumed_saga_takes_the_same_path"],
     ),
     Mutant(
         "replay-succeeds-after-another-branch-undid-its-steps",
         "An error is marked before another branch goes on, so that its reaction is noticed.",
-        f"{RUN}.start",
-        "self._raised.note_effect()",
+        f"{PERFORMER}.admit",
+        "self.raised.note_effect()",
         "pass",
         ["test_a_task_cannot_succeed_after_another_branch_has_undone_its_steps"],
     ),
@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "handover-hides-an-error",
         "A stopping worker does not suspend a run that is handling an error.",
-        f"{RUN}._should_hand_over",
+        f"{PERFORMER}._should_hand_over",
         "sys.exception() is None",
         "True",
         ["test_a_run_that_is_handling_an_error_is_not_handed_over"],
@@ -69,15 +69,15 @@ RULES = (
     Mutant(
         "handover-of-a-run-that-cannot-resume",
         "A stopping worker does not suspend a run whose stored error cannot be raised again.",
-        f"{RUN}._should_hand_over",
-        " and self._errors.can_resume",
+        f"{PERFORMER}._should_hand_over",
+        " and self.errors.can_resume",
         "",
         ["test_a_run_that_could_not_resume_is_not_handed_over"],
     ),
     Mutant(
         "handover-rolls-back-stored-checkpoints",
         "A stopping worker does not suspend a run inside a Django transaction.",
-        f"{RUN}._should_hand_over",
+        f"{PERFORMER}._should_hand_over",
         "blocking and django_transactions()",
         "False",
         ["test_tasks_see_the_rows_of_a_django_test"],
@@ -133,7 +133,7 @@ RULES = (
     Mutant(
         "replay-forgets-a-cancellation",
         "A cancelled call is stored before the task goes on.",
-        f"{RUN}._note_unfinished",
+        f"{PERFORMER}._note_unfinished",
         "self._interruptions.note_cancelled(call, task)",
         "pass",
         ["test_a_replay_in_which_nothing_cancels_the_call_fails_before_its_next_effect"],
@@ -197,7 +197,7 @@ RULES = (
     Mutant(
         "first-prefers-the-first-argument",
         "The wait that has ended first wins, however late the execution resumes.",
-        f"{RUN}._choose_winner",
+        f"{PERFORMER}._choose_winner",
         "table.stored[call.name].end_ms",
         "0",
         ["test_the_earlier_message_wins_in_every_replay_and_the_other_stays_unread"],
@@ -214,14 +214,14 @@ RULES = (
         "restart-drops-an-unseen-message",
         "A restart first withdraws the receives that have not returned.",
         "client/durable/run.py::DurableRun.restart",
-        "self._interruptions.queue_withdrawals(self._limits.made)",
+        "self._interruptions.queue_withdrawals(self._performer.limits.made)",
         "pass",
         ["test_a_restart_keeps_the_message_of_a_receive_that_has_timed_out"],
     ),
     Mutant(
         "limit-starts-over-after-first",
         "A timer has the same name whichever wait of `first` has won.",
-        "client/durable/run.py::DurableRun._first",
+        f"{PERFORMER}.first",
         "calls[0].name, task, winner.name",
         "winner.name, task",
         ["test_a_limit_holds_whichever_wait_of_first_wins"],
@@ -229,7 +229,7 @@ RULES = (
     Mutant(
         "limit-is-lost-silently",
         "A stored deadline that a replay does not find causes a warning.",
-        "client/durable/run.py::DurableRun._warn_of_unreached",
+        f"{PERFORMER}._warn_of_unreached",
         "self._interruptions.warn_of_unfound()",
         "pass",
         ["test_a_limit_that_a_replay_does_not_find_again_is_warned_of"],
