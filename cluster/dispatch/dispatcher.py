@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
@@ -148,6 +149,8 @@ class Dispatcher:
                 return Heartbeat(
                     "extended", beat.lease_remaining_ms, beat.instruction, cleans_up=follows
                 )
+            if execution.is_paused:  # a worker of any release gives up a lease that is wanted
+                return replace(beat, wanted=buffered, paused=True)
             if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat

@@ -35,6 +35,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """Whether the execution is buffered while a claim of another worker waits for it."""
     cleans_up: bool = False
     """Whether it is cancelled, and may store its running checkpoints before its clean-up."""
+    paused: bool = False
 
 
 class NotServing(Exception):

@@ -19,6 +19,7 @@ from timeball.cluster.dispatch.claims.matcher import ClaimMatcher, count_by_lag
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
+from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
@@ -88,6 +89,7 @@ class Scheduler(SchedulerHooks):
             remove=self._remove_expired,
             reschedule=self.reschedule,
         )
+        self._deadlines = DeadlineTimer(context, self._wake_now)
         self.planner = Planner(context, reschedule=self._schedule_timetable, wake=self._wake_now)
         self._runs = RunStarter(context, reschedule=self.reschedule)
 
@@ -111,6 +113,7 @@ class Scheduler(SchedulerHooks):
         self.planner.close()
         self._runs.close()
         self.expirer.close()
+        self._deadlines.close()
         self.leases.close()
         self._to_load.clear()
         self._places.clear()
@@ -230,14 +233,14 @@ class Scheduler(SchedulerHooks):
             self._make_ready(due)
 
     def _is_withheld(self, execution: Execution, now_ms: int) -> bool:
-        """Whether a due execution has expired, or waits for another with its debounce key.
+        """Whether a due execution has expired, is paused, or waits for its debounce key.
 
-        If it expires later, a timer is set for that. The state touches it when the other one ends.
+        If it expires later, a timer is set for that. The state touches it when it may run.
         """
-        if execution.job.options is NO_OPTIONS and not execution.cancel_requested:
+        if execution.job.options is NO_OPTIONS and execution.table is None:
             return False
         blocker = self._state.debounce_blocker(execution)
-        return blocker is not None or self.expirer.watch(execution, now_ms)
+        return blocker is not None or self.expirer.watch(execution, now_ms) or execution.is_paused
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
@@ -374,6 +377,7 @@ class Scheduler(SchedulerHooks):
         if self.ready.without_room.gates:
             self._unblock(monotonic_ms)
         self.planner.step(now_ms)
+        self._deadlines.advance(now_ms)
         more |= self.expirer.advance(now_ms, step)
         more |= self.leases.advance(monotonic_ms, step)
         more |= self.claims.expire(monotonic_ms, step)
@@ -432,6 +436,7 @@ class Scheduler(SchedulerHooks):
             self.claims.ahead.held.next_due_ms(),
             self.limits.next_due_ms(),
             self.expirer.next_ms(),
+            self._deadlines.next_ms(),
         ):
             if due_ms is not None:
                 at_ms = min(at_ms, monotonic_ms + due_ms - now_ms)
@@ -492,7 +497,7 @@ class Scheduler(SchedulerHooks):
 def _may_lease_ahead(execution: Execution) -> bool:
     """Whether a worker may have an execution once it is due, whatever is submitted until then."""
     job = execution.job
-    if execution.suspended:
+    if execution.suspended or execution.is_paused:
         return False
     if job.recurrence is None:
         return job.options is NO_OPTIONS or job.options.debounce is None

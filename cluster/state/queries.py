@@ -136,6 +136,8 @@ class StateReader:
         """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
         self.pending = store.pending
         """Every scheduled execution by its due time."""
+        self.deadlines = store.deadlines
+        """The executions that will be cancelled unless they end in time."""
         self.timetables = store.timetables
         """Every job with a running timetable, by the due time of its planned occurrence."""
         self.leased: Mapping[int, Execution] = store.leased

@@ -12,6 +12,7 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.indexes.deadlines import Deadlines
 from timeball.cluster.state.indexes.debounce import DebounceLines
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
@@ -157,6 +158,7 @@ class Store:
         self.retrying: dict[Execution, None] = {}
         """The pending executions that have used an attempt."""
         self.debounced = DebounceLines()
+        self.deadlines = Deadlines()
         self.durable = DurableIndex(self.memory)
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""

@@ -52,6 +52,7 @@ PRESENT_MS = golden.EPOCH_MS - DAY_MS
 
 
 NOT_LOG_TIMES = fields(
+    Deadlines="times",
     Job="executions",
     Execution="nominal_ms due_ms",
     Recurrence="planned_ms passed_ms live asked begun ran_early",
@@ -59,7 +60,7 @@ NOT_LOG_TIMES = fields(
     Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",
     At="times_ms",
-    Options="expires_ms cleanup_timeout_ms",
+    Options="expires_ms deadline_ms cleanup_timeout_ms",
     Definition="timeout_ms",
     NewJob="first_ms",
     IdempotencyKey="nominal_ms",

@@ -28,6 +28,7 @@ from timeball.cluster.state.schema.operations import (
     InstructWorker,
     ServeQueues,
     SetBudget,
+    SetPaused,
     StageLetter,
     UseStores,
     WriteCheckpoints,
@@ -66,7 +67,7 @@ NOT_IN_SNAPSHOTS = fields(
 NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
-    ExecutionTable="waiting_for",
+    ExecutionTable="pause waiting_for",
     Recurrence="live history asked begun size",
     Workflow="agenda dropping scope schedule_queue queues edges size usage memory_bytes",
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
@@ -180,7 +181,8 @@ def durable_state():
     """A dead and a suspended execution, each with every part that a table can have."""
     driver = DurableDriver()
     for dies in (True, False):
-        run = driver.submit(idempotency_key=f"key {dies}")
+        options = Options(deadline_ms=3_600_000)
+        run = driver.submit(idempotency_key=f"key {dies}", first_ms=1, options=options)
         driver.send(run, "past")
         driver.receive(run, "first")
         driver.suspend(run, restart=b"\x01")
@@ -198,6 +200,7 @@ def durable_state():
             driver.fail(run)
         else:
             driver.suspend(run, "second")
+            driver.apply(SetPaused(run.job.id, run.nominal_ms, True, "why"))
     driver.apply(ConfigureQueue(run.job.queue, -1, QueueChange(max_concurrency_per_key=1)))
     for key in ("ends", "cleans up", "holds"):
         options = Options(concurrency_key=key, cleanup_timeout_ms=60_000, hold_key=True)

@@ -55,6 +55,7 @@ _EXPLANATIONS: Final = {
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
     obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
     obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
+    obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
         "They wait for a sleep, a message or a child. End the sleep, or send the message."
     ),

@@ -92,7 +92,7 @@ def cancel_abandoned(store: Store) -> None:
             continue
         store.will_change(child)
         child.table.abandoned = False
-        if child.state is ExecutionState.SCHEDULED:
+        if child.state is ExecutionState.SCHEDULED and not child.missed_deadline:
             child.reason = PARENT_CANCELLED
         budget -= 1 + len(child.table.children) // 10
         store.scope, child.table.scope = child.table.scope, ()

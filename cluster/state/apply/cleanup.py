@@ -35,6 +35,8 @@ def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = F
     table, waits = execution.table, execution.state is ExecutionState.SCHEDULED
     timeout_ms = execution.job.options.cleanup_timeout_ms
     has_begun = not waits or (table is not None and bool(table.checkpoints))
+    tables.end_pause(store, execution)
+    store.deadlines.discard(execution)
     if force:
         _skip_cleanups(store, execution)
     elif execution.cancel_requested and table is not None and table.cleanup is not None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.durable import replays
+from timeball.cluster.state.apply.durable import replays, tables
 from timeball.cluster.state.apply.executions import reschedule
 from timeball.cluster.state.apply.retention import delete_dead
 from timeball.cluster.state.model.events import EventKind
@@ -79,6 +79,7 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         execution.sequence = store.applied_index * NUMBERED_PER_ENTRY
         store.debounced.add(execution)
     reschedule(store, execution, TransitionEvent.REPLAY, store.log_time_ms)
+    tables.start_deadline(store, execution)
     store.counters.replayed += 1
     return ItemResult.ACCEPTED
 

@@ -9,6 +9,7 @@ the same execution. Only the due time moves.
 from __future__ import annotations
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import NOT_RECORDED, Execution
@@ -65,4 +66,6 @@ def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) 
     job.options = options
     job.delay_ms = NOT_RECORDED  # an edit may have set it
     store.recharge_job(job)
+    store.deadlines.discard(execution)
+    start_deadline(store, execution)
     store.events.of_job(job, EventKind.JOB_UPDATED)

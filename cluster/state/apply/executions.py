@@ -23,6 +23,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     OutcomeKind,
     Recurrence,
+    has_failed,
     origin_of,
 )
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
@@ -86,6 +87,8 @@ def add_execution(
         store.events.note_task(job)
         if job.options.debounce is not None:
             store.debounced.add(execution)
+        if job.options.deadline_ms:
+            tables.start_deadline(store, execution)
         if expires_by(execution, execution.due_ms):
             skip_as_expired(store, execution, TransitionEvent.SKIP)
     return execution
@@ -163,6 +166,12 @@ def finish(
     """Move an execution to a terminal state, and complete its job if nothing remains."""
     job = execution.job
     counts = store.queues[job.queue]
+    if execution.table is not None:
+        tables.end_pause(store, execution)
+    if store.deadlines.times:
+        store.deadlines.discard(execution)
+    if execution.cancel_requested and target is _SUCCEEDED and execution.missed_deadline:
+        execution.reason = ""  # it has finished before it could be stopped
     _leave(store, execution, counts)
     move(execution, event, target)
     execution.finished_ms = store.log_time_ms
@@ -199,7 +208,7 @@ def finish(
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (
-        target is _DEAD or execution.table is not None or NOTIFICATION_TAG in job.options.tags
+        has_failed(execution) or execution.table is not None or NOTIFICATION_TAG in job.options.tags
     ):
         notification_counts.execution_ended(store, execution)
     if job.state is _ACTIVE:
@@ -214,7 +223,7 @@ def _leave_line(store: Store, job: Job, recurrence: Recurrence, execution: Execu
     if store.level >= feature_levels.SCHEDULE_HEALTH:
         if execution.state is _SUCCEEDED:
             recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
-        elif execution.state is _DEAD:
+        elif has_failed(execution):
             recurrence.failures += 1
     if execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
@@ -254,7 +263,8 @@ def finish_cancelled(store: Store, execution: Execution, event: TransitionEvent)
 
 def give_up_cleanup(store: Store, execution: Execution, event: TransitionEvent, why: str) -> None:
     """End a cancelled execution whose clean-up has not finished, with a warning."""
-    execution.reason = why
+    if not execution.missed_deadline:
+        execution.reason = why
     tables.table_of(store, execution).warn(_UNFINISHED_CLEANUP[why])
     finish_cancelled(store, execution, event)
 
@@ -310,6 +320,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     counts = store.queues[job.queue]
     _leave(store, execution, counts)
     move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
+    store.deadlines.discard(execution)
     counts.total_skipped += 1
     store.counters.withdrawn += 1
     recurrence.made -= 1

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
@@ -211,6 +212,7 @@ def _change_one_shot(
     store.touched.append(execution)
     if nominal_ms != before_ms:
         store.events.of_execution(execution, EventKind.CREATED)
+        start_deadline(store, execution)
     _define(store, job, definition, options)
     store.recharge_job(job)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
@@ -290,4 +292,10 @@ def _define(store: Store, job: Job, definition: Definition, options: Options) ->
     job.retry = definition.retry
     job.priority = definition.priority
     job.timeout_ms = definition.timeout_ms
-    job.options = options
+    former_ms, job.options = job.options.deadline_ms, options
+    if options.deadline_ms != former_ms:
+        for execution in store.executions_of(job):
+            store.will_change(execution)
+            if not former_ms:  # a first deadline counts from the change
+                start_deadline(store, execution)
+            store.deadlines.update(execution)

@@ -406,7 +406,7 @@ def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
     return [cancel_job(store, job_id, operation.force) for job_id in operation.jobs]
 
 
-def cancel_job(store: Store, job_id: int, force: bool = False) -> CancelStatus:
+def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") -> CancelStatus:
     """Cancel a job's executions. `force` skips their clean-ups, also of a cancelled job."""
     job = store.job_to_change(job_id)
     if job is None:
@@ -416,13 +416,13 @@ def cancel_job(store: Store, job_id: int, force: bool = False) -> CancelStatus:
     if job.state is JobState.ACTIVE:
         store.end_timetable(job)
         job.state = JobState.CANCELLED
-        store.events.of_job(job, EventKind.JOB_CANCELLED)
+        store.events.of_job(job, EventKind.JOB_CANCELLED, why)
     elif not force:
         return _cancel_status(store, job)
     for execution in store.executions_of(job):
         store.will_change(execution)
         if execution.state not in TERMINAL:
-            cleanup.cancel(store, execution, force=force)
+            cleanup.cancel(store, execution, why, force=force)
         elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
             endings.skip_cleanups_of_children(store, execution.table)
     free_key_if_idle(store, job)

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.apply import cleanup
+from timeball.cluster.state.apply import cleanup, deadlines
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import room, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
@@ -148,6 +148,10 @@ def _lease(
     execution = store.execution_to_change(job_id, nominal_ms)
     now_ms = store.log_time_ms
     if execution is None or execution.state is not _SCHEDULED or waits(execution):
+        return False
+    if execution.is_paused or (
+        store.deadlines.times and deadlines.cancel_if_overdue(store, execution)
+    ):
         return False
     options = execution.job.options
     if options is not NO_OPTIONS and (

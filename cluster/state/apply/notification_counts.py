@@ -9,10 +9,11 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, has_failed
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import DEADLINE_ERROR
 from timeball.cluster.state.schema.notifications import (
     JOB_DIED,
     MAX_EXAMPLES,
@@ -61,6 +62,8 @@ def watches(definition: RuleDefinition, job: Job) -> bool:
 
 def error_type_of(execution: Execution) -> str:
     """Return the error type of an execution's latest failed attempt, or else how that ended."""
+    if execution.missed_deadline:
+        return DEADLINE_ERROR
     attempt = next((each for each in reversed(execution.attempts) if each.finished_ms), None)
     if attempt is None:
         return ""
@@ -70,13 +73,14 @@ def error_type_of(execution: Execution) -> str:
 def execution_ended(store: Store, execution: Execution) -> None:
     """Record the outcome of a notification, or count the death of any other execution.
 
-    The death of a child counts only when its parent ends without having handled it.
+    A missed deadline counts as a death. That of a child counts only when its parent ends without
+    having handled it.
     """
     if NOTIFICATION_TAG in execution.job.options.tags:
         _record_outcome(store, execution)
     elif _may_be_handled(execution):
         return
-    elif execution.state is ExecutionState.DEAD:
+    elif has_failed(execution):
         _count_death(store, execution)
     if execution.state is not ExecutionState.SUCCEEDED:
         _count_unhandled_children(store, execution)
@@ -125,7 +129,7 @@ def _unhandled_children(store: Store, parent: Execution) -> list[Execution]:
     return [
         child
         for child in children
-        if child is not None and child.state is ExecutionState.DEAD and _may_be_handled(child)
+        if child is not None and has_failed(child) and _may_be_handled(child)
     ]
 
 

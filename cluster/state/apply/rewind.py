@@ -17,8 +17,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.notification_rules import rewind_rules
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
+from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
 from timeball.cluster.state.model.start_window import StartWindow
@@ -68,7 +70,10 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     if delay_ms >= 0 and options.expires_after_ms:  # it counts from the nominal time, which stays
         by_ms = max(execution.due_ms, now_ms) + options.expires_after_ms
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
+    began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
+    first_ms = now_ms if execution.token else max(execution.due_ms, now_ms)
+    start_deadline(store, execution, min(began_ms, first_ms))
 
 
 def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:

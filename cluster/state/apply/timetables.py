@@ -249,7 +249,8 @@ def _supersede(store: Store, execution: Execution) -> None:
             cleanup.cancel(store, execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
-        execution.reason = SUPERSEDED
+        if not execution.missed_deadline:
+            execution.reason = SUPERSEDED
         cleanup.cancel(store, execution, SUPERSEDED)
     else:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
@@ -308,7 +309,7 @@ def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str) -> None:
 
 
 def died(store: Store, execution: Execution) -> None:
-    """Pause the job of a newly dead execution, if it has `pause_on_failure`."""
+    """Pause the job of an execution that has died or is overdue, if it has `pause_on_failure`."""
     job = execution.job
     recurrence = job.recurrence
     if recurrence is not None and recurrence.timetable.pause_on_failure and recurrence.moves:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, cleanup
-from timeball.cluster.state.apply.durable.tables import wake
+from timeball.cluster.state.apply.durable.tables import start_deadline, wake
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
 from timeball.cluster.state.archived_letters import letters_moved, replay_archived
@@ -32,7 +32,7 @@ _NOT_REPLAYED: Final = {
 
 def cancel(store: Store, execution: Execution, why: str, *, force: bool) -> None:
     """Cancel a one-shot job, or one run of a schedule. The schedule goes on."""
-    if execution.state is ExecutionState.SCHEDULED:
+    if execution.state is ExecutionState.SCHEDULED and not execution.missed_deadline:
         execution.reason = why
     if execution.job.recurrence is None:
         cancel_job(store, execution.job.id, force)
@@ -52,6 +52,8 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
     execution.due_ms = min(execution.due_ms, max(store.log_time_ms, execution.nominal_ms))
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
+    if not execution.token:
+        start_deadline(store, execution)
     first = first_in_line(job)
     if first is not None and first is not execution:
         store.touched.append(first)

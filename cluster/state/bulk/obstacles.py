@@ -33,6 +33,7 @@ JOB_CANCELLED: Final = "job_cancelled"
 EXPIRED: Final = "expired"
 NO_ROOM: Final = "no_room"
 SUSPENDED: Final = "suspended"
+PAUSED: Final = "paused"
 CLEANING_UP: Final = "cleaning_up"
 HANDLED: Final = "handled_by_parent"
 
@@ -62,6 +63,8 @@ def obstacle(
         return _to_move(execution, request.to_queue, workflows, keys)
     if _is_upcoming_run(execution, now_ms):
         return SCHEDULE
+    if request.kind == RUN_NOW and execution.is_paused:
+        return PAUSED
     waits = execution.table is not None and execution.table.waiting_for
     if request.kind == RUN_NOW and waits and execution.due_ms > now_ms:
         return SUSPENDED  # it would only suspend again

@@ -27,6 +27,7 @@ from timeball.cluster.state.schema.durable import (
     Cleanup,
     Message,
     Parent,
+    Pause,
     TableRecord,
     max_table_bytes,
 )
@@ -38,6 +39,7 @@ RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
 _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
+_LEVEL_13_FIELDS: Final = 23
 _PENDING: Final = CheckpointStatus.PENDING
 
 
@@ -105,6 +107,9 @@ class ExecutionTable:
         """Its next or current lease goes on after a wait or a cancellation, so it is no start."""
         self.activity = Activity.ACTIVE
         """That of its lease. Without one, it is `ACTIVE`."""
+        self.deadline_from_ms = 0
+        """The time from which the job's deadline counts; 0 for the nominal time."""
+        self.pause: Pause | None = None
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -132,6 +137,8 @@ class ExecutionTable:
             None if self.streams is None else self.streams.stored(),
             self.continues,
             self.activity,
+            self.deadline_from_ms,
+            self.pause,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -142,8 +149,10 @@ class ExecutionTable:
         generation, checkpoints, *rest = astuple(record)
         checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
         fields = (generation, checkpoints, *rest)
-        if self.activity or self.continues:
+        if any(fields[_LEVEL_13_FIELDS:]):
             return fields
+        if self.activity or self.continues:
+            return fields[:_LEVEL_13_FIELDS]
         if self.streams is not None:
             return fields[:_LEVEL_12_FIELDS]
         if any(fields[_LEVEL_9_FIELDS:]):
@@ -174,6 +183,7 @@ class ExecutionTable:
         table.streams = None if record.streams is None else Streams(record.streams)
         table.continues = record.continues
         table.activity = record.activity
+        table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -183,12 +193,16 @@ class ExecutionTable:
         self._fill(checkpoints, messages, self._past_message_ids)
         if self.cleanup is not None and self.cleanup.cancelled_ms > now_ms:
             self.cleanup = replace(self.cleanup, cancelled_ms=now_ms)
+        if self.pause is not None and self.pause.since_ms > now_ms:
+            self.pause = replace(self.pause, since_ms=now_ms)
+        self.deadline_from_ms = min(self.deadline_from_ms, now_ms)
 
     @property
     def size(self) -> int:
         """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
         texts = self._past_bytes + self.warning_bytes + self.stream_bytes
+        texts += 0 if self.pause is None else warning_bytes(self.pause.reason)
         return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + texts
 
     @property

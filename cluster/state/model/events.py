@@ -17,6 +17,7 @@ from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, w
 from mypy_extensions import i32, i64
 
 from timeball.cluster.state.model.records import (
+    DEADLINE_EXCEEDED,
     Attempt,
     Execution,
     ExecutionState,
@@ -209,16 +210,20 @@ class EventBatch:
         else:
             kind = _BY_EVENT[event]
             error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
-            why = SUSPENDED if event is TransitionEvent.SUSPEND else why
+            if event is TransitionEvent.SUSPEND and why != DEADLINE_EXCEEDED:
+                why = SUSPENDED
         self.of_execution(execution, kind, error, why)
         duration_ms = 0
         if execution.tries is not None:
             attempt = execution.latest
             duration_ms = max(0, attempt.finished_ms - (attempt.started_ms or attempt.claimed_ms))
         job = execution.job
-        self._durations_of(job.queue, kind, execution.state).append(duration_ms)
+        state: int = execution.state
+        if execution.finished_ms and event is not _SUCCEED and execution.missed_deadline:
+            state = OVERDUE
+        self._durations_of(job.queue, kind, state).append(duration_ms)
         if job.options is not NO_OPTIONS and (task := job.options.task):
-            key = (job.queue, task, int(kind), int(execution.state))
+            key = (job.queue, task, int(kind), int(state))
             self.task_transitions.setdefault(key, []).append(duration_ms)
 
     def _durations_of(self, queue: str, kind: int, state: int) -> list[int]:
@@ -250,6 +255,10 @@ class EventBatch:
     def of_cancel_request(self, execution: Execution, why: str) -> None:
         """Record that an execution is asked to stop."""
         self.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+        self.notify_worker(execution)
+
+    def notify_worker(self, execution: Execution) -> None:
+        """Have the worker that holds an execution, if any, send a heartbeat at once."""
         if execution.state is not _SCHEDULED and execution.job.options.workflow is None:
             lease = (execution.latest.worker, execution.job.queue, execution.token)
             self.cancelled_leases.append(lease)
@@ -302,6 +311,8 @@ SUSPENDED: Final = "suspended"
 
 RETRY: Final = len(ExecutionState)
 """The state shown for an execution that is scheduled again after a counted attempt."""
+OVERDUE: Final = RETRY + 1
+"""In `Transitions`, the state of an execution that was cancelled at its deadline."""
 
 # Module constants: reading an enum member from its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED

@@ -57,8 +57,11 @@ class ExecutionState(enum.IntEnum):
     SKIPPED = 6
 
 
-# A module constant: reading an enum member from its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _ACTIVE: Final = JobState.ACTIVE
+_DEAD: Final = ExecutionState.DEAD
+_CANCELLED: Final = ExecutionState.CANCELLED
+DEADLINE_EXCEEDED: Final = "deadline_exceeded"
 
 ExecutionRecord: Any = layout(
     __name__,
@@ -170,6 +173,17 @@ class Execution:
         """Whether it is scheduled, and waits for a checkpoint or for the end of a snooze."""
         table = self.table
         return table is not None and table.suspended
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether it may get no further lease. It may still have one."""
+        table = self.table
+        return table is not None and table.pause is not None
+
+    @property
+    def missed_deadline(self) -> bool:
+        """Whether it was cancelled at its job's deadline. It may not have stopped yet."""
+        return self.reason == DEADLINE_EXCEEDED
 
     @property
     def is_idle(self) -> bool:
@@ -307,7 +321,7 @@ class Recurrence:
     succeeded_ms: int = 0
     """The log time at which a run last succeeded (0: none has since feature level 6)."""
     failures: int = 0
-    """Runs that have died since then."""
+    """Runs that have died or missed their deadline since then."""
     size: int = 0
     """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
 
@@ -528,6 +542,12 @@ def retry_of(execution: Execution) -> RetryPolicy:
     """Return an execution's retry policy."""
     job = execution.job
     return job.retry if job.recurrence is None else definition_of(execution).retry
+
+
+def has_failed(execution: Execution) -> bool:
+    """Return whether an execution has died, or has ended because of its deadline."""
+    state = execution.state
+    return state is _DEAD or (state is _CANCELLED and execution.missed_deadline)
 
 
 def origin_of(execution: Execution) -> Origin:

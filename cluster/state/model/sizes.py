@@ -37,6 +37,7 @@ OUTCOME_BYTES: Final = 200
 """One entry of a schedule's history."""
 _ATTEMPT: Final = 200
 _SCHEDULE: Final = 1_500
+_DEADLINE: Final = 600
 _DEBOUNCE: Final = 450
 """The setting, and the job's line in the index."""
 _STRUCT: Final = 120
@@ -144,6 +145,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
     if options is not NO_OPTIONS:
         size += _STRUCT + string_bytes(options.task) + string_bytes(options.concurrency_key)
         size += _strings_bytes(options.tags) + _strings_bytes(options.requires)
+        size += _DEADLINE if options.deadline_ms else 0
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

@@ -139,6 +139,7 @@ OPTION_LEVELS: dict[str, int] = {
     "debounce": feature_levels.DEBOUNCE,
     "cleanup_timeout_ms": feature_levels.CLEANUP,
     "hold_key": feature_levels.HELD_KEYS,
+    "deadline_ms": feature_levels.DEADLINES,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -154,6 +155,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     With `cleanup_timeout_ms`, see `apply.cleanup`. With `hold_key`, an execution counts
     against its key's limit while it waits; None means that the user has not chosen.
+    `deadline_ms` is a duration; see `apply.deadlines`.
     """
 
     concurrency_key: str = ""
@@ -166,6 +168,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     debounce: Debounce | None = None
     cleanup_timeout_ms: int = 0
     hold_key: bool | None = None
+    deadline_ms: int = 0
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -101,6 +101,8 @@ CHILD_DEAD: Final = "ChildDead"
 """The child died without reporting an error, for example because its leases expired."""
 CHILD_CANCELLED: Final = "ChildCancelled"
 CHILD_EXPIRED: Final = "ChildExpired"
+DEADLINE_ERROR: Final = "DeadlineExceeded"
+"""The child was cancelled at its deadline. Notifications use this error type too."""
 CHILD_RESULT_TOO_LARGE: Final = "ChildResultTooLarge"
 CHILD_UNKNOWN: Final = "ChildUnknown"
 """The child ended and left memory while its parent was only in the archive."""
@@ -140,6 +142,13 @@ class Cleanup(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return min(self.cancelled_ms + self.timeout_ms, MAX_TIME_MS)
 
 
+class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Since when, and why, an execution is paused; see `apply.pauses`."""
+
+    since_ms: int
+    reason: str
+
+
 class Activity(enum.IntEnum):
     """Whether the task of a lease does any work; see `apply.durable.idle`."""
 
@@ -174,6 +183,8 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     streams: StreamsRecord | None = None  # feature level 12
     continues: bool = False  # feature level 13
     activity: Activity = Activity.ACTIVE  # feature level 13
+    deadline_from_ms: int = 0  # feature level 14, like the next
+    pause: Pause | None = None
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -87,3 +87,6 @@ MARKED_SUMMARIES: Final = 13  # a child's error that is cut to fit a full table 
 
 SHARED_STREAMS: Final = 13  # a parent gets the items of the streams that its call names
 UNINTERRUPTED_STREAMS: Final = 13  # a lack of room for items ends no lease
+
+DEADLINES: Final = 14  # of whole jobs
+PAUSED_EXECUTIONS: Final = 14

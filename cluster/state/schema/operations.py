@@ -996,6 +996,29 @@ class ResetStores(AdminOperation, frozen=True, tag=74):
     LEVEL = feature_levels.STORE_USES
 
 
+class CancelOverdue(Operation, frozen=True, tag=75):
+    """Cancel the executions (job, nominal time) that are past their deadline.
+
+    Result: a list with their number, because the leader proposes the batch as one item.
+    """
+
+    LEVEL = feature_levels.DEADLINES
+    ITEMS = "executions"
+
+    executions: Sequence[tuple[int, int]]
+
+
+class SetPaused(AdminOperation, frozen=True, tag=76):
+    """Pause or resume one execution. Result: `Changed`."""
+
+    LEVEL = feature_levels.PAUSED_EXECUTIONS
+
+    job: int
+    nominal_ms: int
+    paused: bool
+    reason: str = ""
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

@@ -63,6 +63,7 @@ def is_valid_options(options: Options) -> bool:
         and 0 <= options.expires_ms <= limits.MAX_TIME_MS
         and 0 <= options.expires_after_ms <= limits.MAX_DURATION_MS
         and 0 <= options.cleanup_timeout_ms <= limits.MAX_DURATION_MS
+        and 0 <= options.deadline_ms <= limits.MAX_DURATION_MS
     )
 
 

@@ -151,6 +151,8 @@ class JobLoader:
         if record.table is not None:
             self._table(execution, record.table)
         self._store.charge(execution)
+        if job.options is not NO_OPTIONS:
+            self._store.deadlines.update(execution)
         return execution
 
     def _check_execution(self, execution: Execution, record: ExecutionRecord) -> None:
@@ -274,6 +276,7 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         )
         and (execution.state in _HELD or not record.activity)
         and (execution.cancel_requested or record.cleanup is None)
+        and not (record.pause and (execution.cancel_requested or execution.state in TERMINAL))
         and (record.debt == 0 if execution.state in TERMINAL else record.debt >= 0)
     ):
         return False

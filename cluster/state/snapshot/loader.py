@@ -389,6 +389,7 @@ def dismantle(store: Store) -> Iterator[None]:
             for job in store.jobs.jobs_of(entry):
                 for execution in store.executions_of(job):
                     store.pending.discard(execution.due_ms, execution)
+                    store.deadlines.discard(execution)
                 job.executions = NO_EXECUTIONS
                 if job.recurrence is not None:
                     job.recurrence.live.clear()

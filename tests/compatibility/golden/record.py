@@ -293,6 +293,23 @@ class Recorder:
         for operation in (*chosen, operations.ResetStores(), *reversed(chosen)):
             self.apply(self.entries[-1][0] + 1, [operation])
 
+    def record_deadlines_and_pauses(self, count: int) -> None:
+        """Append entries in which jobs with deadlines are paused and resumed, and reach them."""
+        rng = self.rng
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget())])
+        for _ in range(count):
+            index, job = self.entries[-1][0] + 1, self.job()
+            self.now_ms += rng.choice([0, 40, 300])
+            options = msgspec.structs.replace(
+                job.options or Options(), deadline_ms=rng.choice([200, 2_000])
+            )
+            chosen = [CreateJobs("", [msgspec.structs.replace(job, options=options)])]
+            if limited := sorted((x.job.id, x.nominal_ms) for x in self.machine.deadlines.times):
+                chosen.append(operations.SetPaused(*rng.choice(limited), rng.random() < 0.6, "é"))
+                chosen.append(Claim("w0", "", 5_000, [rng.choice(limited)]))
+                chosen.append(operations.CancelOverdue(limited[:3]))
+            self.apply(index, [*chosen, self.operation(index)])
+
     def record_large_values(self) -> None:
         """Append entries in which one execution fills its table with the largest values."""
         rng, size = self.rng, durable.MAX_VALUE_BYTES
@@ -844,6 +861,7 @@ def main() -> None:
     recorder.record_declared_queues(30)
     recorder.record_large_values()
     recorder.record_store_uses()
+    recorder.record_deadlines_and_pauses(60)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -30,8 +30,8 @@ RULES = (
         "notify-about-notification",
         "No rule counts the death of a notification.",
         f"{STATE}/notification_counts.py::execution_ended",
-        "elif execution.state is",
-        "if execution.state is",
+        "elif has_failed(",
+        "if has_failed(",
         ["test_dead_notification_notifies_nobody_but_needs_attention"],
     ),
     Mutant(

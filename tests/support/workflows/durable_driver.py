@@ -66,6 +66,7 @@ class DurableDriver(Driver):
         twin.load(self.machine.dump())
         assert twin.digest() == self.machine.digest()
         assert _derived(twin) == _derived(self.machine)
+        assert _deadlines(twin) == _deadlines(self.machine)
 
 
 def _derived(machine):
@@ -73,3 +74,7 @@ def _derived(machine):
     by_queue = {name: (x.suspended, x.idle, x.leased_by_key) for name, x in machine.queues.items()}
     returning = set(map(identity, store.durable.returning))
     return by_queue, returning, store.durable.suspended, store.dead_bytes, store.finished_bytes
+
+
+def _deadlines(machine):
+    return {identity(run): at_ms for run, at_ms in machine.deadlines.times.items()}

@@ -16,7 +16,7 @@ from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable.streams import discard_calls
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, has_failed
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
@@ -50,7 +50,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     store.will_change(parent)
     has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
     if not has_ended and parent.table.children.get(link.checkpoint) == execution.job.id:
-        if execution.state is ExecutionState.DEAD and parent.state is not ExecutionState.DEAD:
+        if has_failed(execution) and parent.state is not ExecutionState.DEAD:
             table.failure_reported = store.level >= feature_levels.HANDLED_FAILURES
         settle_call(store, parent, link.checkpoint, execution)
 
@@ -95,6 +95,8 @@ def _start_of(level: int, text: str) -> str:
 
 
 def _error_of(child: Execution) -> AttemptError:
+    if child.missed_deadline:
+        return AttemptError(durable.DEADLINE_ERROR, "the child did not finish by its deadline")
     if child.state is ExecutionState.CANCELLED:
         return AttemptError(durable.CHILD_CANCELLED, "the child was cancelled")
     if child.state is ExecutionState.SKIPPED:

@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
+from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.model.durable import TABLE_BYTES, ExecutionTable, warning_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.timetables import first_in_line
@@ -106,6 +107,27 @@ def end_suspension(store: Store, execution: Execution) -> None:
         table.suspended, table.waiting_for = False, {}
         store.queues[execution.job.queue].suspended -= 1
         store.durable.suspended -= 1
+
+
+def start_deadline(store: Store, execution: Execution, from_ms: int = 0) -> None:
+    """Count the job's deadline, if it has one, from `from_ms`, or else from when it can first run.
+
+    That is the nominal time for most executions, which therefore need no table.
+    """
+    if execution.job.options.deadline_ms and execution.state not in TERMINAL:
+        from_ms = from_ms or max(0 if execution.token else execution.due_ms, store.log_time_ms)
+        if from_ms != counts_from_ms(execution):
+            table_of(store, execution).deadline_from_ms = from_ms
+        store.deadlines.update(execution)
+
+
+def end_pause(store: Store, execution: Execution) -> None:
+    """Let a paused execution be leased again."""
+    table = execution.table
+    if table is not None and table.pause is not None:
+        table.pause = None
+        store.recharge(execution)
+        store.touched.append(execution)
 
 
 # --- progress and warnings that a report adds to its outcome -----------------------------------
