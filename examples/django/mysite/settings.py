@@ -50,7 +50,13 @@ if sys.argv[1:2] == ["test"]:
     forbid_real_clusters()  # a test without a test cluster fails, and sends nothing
 elif os.environ.get("SENTRY_DSN"):
     import sentry_sdk
+    from sentry_sdk.integrations.django import DjangoIntegration
 
     from timeball.client.sentry import TimeballIntegration
 
-    sentry_sdk.init(integrations=[TimeballIntegration()])
+    sentry_sdk.init(
+        integrations=[DjangoIntegration(), TimeballIntegration()],
+        # By default, each process imports every installed library that Sentry has an integration
+        # for. That can delay a worker's start by many seconds.
+        auto_enabling_integrations=False,
+    )
