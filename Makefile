@@ -228,7 +228,7 @@ pins:
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Timeball needs Python 3.11 or newer (set PYTHON=...)")'
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv --clear $(VENV)
 
 $(SERVER): pyproject.toml constraints.txt | $(BIN)/python
 	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --editable '.[server]'
