@@ -13,6 +13,7 @@ from concurrent import futures
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
 
@@ -28,10 +29,13 @@ GRACE_S = 2.0
 
 class _InPool(threading.local):
     work: Any = None
+    is_submitting = False
 
 
 IN_POOL = _InPool()
 """Has the `handlers.threads.PoolWork` that this thread is running, if any."""
+ON_CHANGE: WeakKeyDictionary[threading.Thread, Callable[[], None]] = WeakKeyDictionary()
+"""For a thread that a handler has started, tells the handler of a change that it cannot log."""
 
 
 def calling_execution() -> Any:

@@ -9,13 +9,14 @@ clients pass it on.
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.running import calling_execution
+from timeball.client.running import ON_CHANGE, calling_execution
 
 Given = TypeVar("Given")
 Made = TypeVar("Made")
@@ -83,7 +84,7 @@ def replayable(method: Method) -> Method:
 
     @functools.wraps(method)
     async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if calling_execution() is None:
+        if calling_execution() is None and not ON_CHANGE:
             return await method(client, *args, **kwargs)
 
         def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[Any]:
@@ -109,6 +110,8 @@ async def through_log(
     `blocking` says that the caller may be unable to suspend.
     """
     context = calling_execution()
+    if context is None and method in REPLAYABLE:
+        ON_CHANGE.get(threading.current_thread(), lambda: None)()
     if context is None or LOGGED.get() is context or method not in REPLAYABLE:
         return await send(args, kwargs)
     outer = LOGGED.set(context)

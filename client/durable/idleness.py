@@ -51,6 +51,8 @@ class Idleness:
         on_ended: Callable[[], None],
     ) -> None:
         self.is_idle = False
+        self.is_evicted = False
+        """Whether its worker has too many idle runs, so that it must suspend."""
         self.has_worked = False
         """Whether a durable call has begun any work since the last request."""
         self.ended: set[str] = set()
@@ -137,6 +139,7 @@ class Idleness:
         )
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
+        self.is_evicted = activity == "idle" and result.suspend
         if activity in ("returning", "active") and not result.idle:
             if self.is_idle:
                 context.notes[IDLE_UNTIL_NOTE] = time.monotonic()

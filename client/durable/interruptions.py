@@ -290,7 +290,7 @@ class Interruptions:
         """A message may have come after the deadline, while no worker had the execution."""
         stored, deadline = map(self._table.stored.get, (name, DEADLINE + timer))
         if stored is not None and stored.kind != "value" and deadline and deadline.end_ms:
-            return stored.end_ms <= deadline.end_ms
+            return 0 < stored.end_ms <= deadline.end_ms  # 0: it is pending, and has no timeout
         return stored is not None and stored.status != "pending"
 
     def next_to_fire(self, timers: Collection[Timer]) -> Timer | None:

@@ -192,6 +192,12 @@ class CheckpointTable:
                 "the task has enqueued in a database transaction, outside a checkpoint, so each "
                 "replay does it again; move the whole transaction into a checkpoint's function"
             )
+        if enqueues.has_unlogged_thread:
+            self._context.warn(
+                "a thread that the task has started has enqueued a job or made another change, so "
+                "each replay does it again; start the thread in a checkpoint's function, or use "
+                "asyncio.to_thread or a ThreadPoolExecutor"
+            )
         return bool(self._due)
 
     async def store_changes(self, outcome: object, blocking: bool) -> None:

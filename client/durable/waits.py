@@ -50,6 +50,8 @@ MAX_STAY_MS = 3_000
 _FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
 FULL_QUEUE_MS = 1_000
 """How long a run suspends if there is no room for a write, so that its slot can make room."""
+_EVICTED_MS = 60_000
+"""How long a run suspends if its worker has too many idle runs. A branch may still have work."""
 _PROMPT_CHECKS = 8
 """Loop iterations in which branches may come to rest before they are checked by a timer."""
 _QUIET_CHECKS = 3
@@ -289,6 +291,8 @@ class Waits:
                 self._decision.raise_if_stopped(True)
                 if current_loop() is not None:  # an inline test, whose loop this call blocks
                     break
+                if self._idleness.is_evicted and not self._tasks_of_blocked():
+                    break
                 if tasks := self._tasks_of_blocked():
                     has_rested = False
                     post(loop := tasks[0].get_loop(), self._watch_soon, loop)
@@ -409,7 +413,8 @@ class Waits:
         self._branches = {task for task in self._branches if not task.done()}
         roots = branches.roots_of([*self._branches, *self._tasks_of_blocked()])
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
-        is_overdue = self._leaving > 0 and checks >= _PROMPT_CHECKS and not is_enqueuing
+        must_leave = self._leaving > 0 or self._idleness.is_evicted
+        is_overdue = must_leave and checks >= _PROMPT_CHECKS and not is_enqueuing
         is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
         action = self._next_action(roots, is_resting, is_overdue)
         self._quiet = 0 if action is None else self._quiet + 1
@@ -568,6 +573,8 @@ class Waits:
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
             return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
+        if self._idleness.is_evicted:
+            return self._decision.report(delay_ms=_EVICTED_MS)
         if all(name in self._table.stored for name in names):
             self.on_suspending()
             return self._decision.report(waiting_for=names)

@@ -67,6 +67,8 @@ class Enqueues:
         """Whether it has reached a limit."""
         self.has_transactional = False
         """Whether the run has written to an outbox, where a rollback may undo it."""
+        self.has_unlogged_thread = False
+        """Whether a thread that the run has started has made a change without its context."""
 
     @property
     def has_unmatched(self) -> bool:

@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Thread
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.exits import TICKS
-from timeball.client.running import IN_POOL, calling_execution
+from timeball.client.running import IN_POOL, ON_CHANGE, calling_execution
 from timeball.client.transport.scopes import current_loop
 
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
@@ -92,8 +93,11 @@ def observe_threads() -> None:
         context = calling_execution()
         if context is None or INSIDE.get() is not None or _is_of_interpreters(pool):
             return submit(pool, function, *args, **kwargs)
-        work = PoolWork(context)
-        future: Any = submit(pool, functools.partial(work.run, function), *args, **kwargs)
+        work, IN_POOL.is_submitting = PoolWork(context), True
+        try:
+            future: Any = submit(pool, functools.partial(work.run, function), *args, **kwargs)
+        finally:
+            IN_POOL.is_submitting = False
         if type(future) is Future:  # a pool cannot be told which class to use
             vars(future)["work"], future.__class__ = work, _PoolFuture
         return future
@@ -101,13 +105,26 @@ def observe_threads() -> None:
     @functools.wraps(start)
     def recording(thread: Thread) -> None:
         context = CURRENT.get(None)
-        if context is not None and context in HANDLER_THREADS and INSIDE.get() is None:
+        if context is not None and INSIDE.get() is None and not _is_own(thread):
             with _lock:
-                _STARTED[thread] = context.execution_id, context.token
+                if not IN_POOL.is_submitting:  # a pool's work has its own record
+                    ON_CHANGE[thread] = functools.partial(_note_change, ref(context.enqueues()))
+                if context in HANDLER_THREADS:
+                    _STARTED[thread] = context.execution_id, context.token
         start(thread)
 
     Thread.start = recording  # type: ignore[method-assign, assignment]
     ThreadPoolExecutor.submit = submitting  # type: ignore[method-assign, assignment]
+
+
+def _is_own(thread: Thread) -> bool:
+    return thread.name.startswith(("timeball-", "soft-timeout"))
+
+
+def _note_change(log_of: ref[Enqueues]) -> None:
+    """A replay cannot skip the change, because a thread may also serve other executions."""
+    if (log := log_of()) is not None:
+        log.has_unlogged_thread = True
 
 
 def _is_of_interpreters(pool: ThreadPoolExecutor) -> bool:
@@ -121,5 +138,4 @@ def threads_of(context: ExecutionContext) -> list[Thread]:
         return []
     with _lock:
         started = list(_STARTED.items())
-    own = [thread for thread, lease in started if lease == (context.execution_id, context.token)]
-    return [thread for thread in own if not thread.name.startswith(("timeball-", "soft-timeout"))]
+    return [thread for thread, lease in started if lease == (context.execution_id, context.token)]

@@ -2,6 +2,9 @@
 
 The run says so in its writes with `watch`, which pass through here from tasks, threads and
 processes alike. A cluster that is too old for them still counts the lease against its limits.
+
+Idle runs take memory and threads, so their number is bounded. A further one keeps its slot, and
+those that have been idle for a minute are asked to suspend, which makes room for it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,10 @@ Write = Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
 _IDLE_NOTE = "idle"
 _SLOT_WAIT_S = 0.5
 """A run that has no slot after this long asks again, and keeps its place in the line."""
+MAX_IDLE_LEASES = 1_000
+_EVICT_AFTER_MS = 60_000
+_CROWDED_MS = 5_000
+"""How long the worker counts as full after a run has had to keep its slot."""
 
 
 def is_idle(lease: Lease) -> bool:
@@ -40,6 +47,9 @@ class IdleLeases:
         self._slots = slots
         self._write = write
         self._watch = NewerField("watch")
+        self._aside_ms: dict[int, int] = {}
+        """By token, when each lease gave up its slot. Some of them may have ended."""
+        self._crowded_until_ms = 0
 
     async def write(self, item: CheckpointWrite) -> CheckpointResult:
         """Write a checkpoint. A run that returns also waits for a slot."""
@@ -49,8 +59,11 @@ class IdleLeases:
         if lease is not None and activity == "idle":
             self._begin(lease)
         result = await self._send(item)
-        if activity in (None, "idle") or result.idle or (lease := self._held(item)) is None:
+        if activity == "idle":
+            return replace(result, suspend=self._must_leave(item.token))
+        if activity is None or result.idle or (lease := self._held(item)) is None:
             return result
+        self._aside_ms.pop(item.token, None)
         seated = self._slots[lease.queue].rejoin(lease)
         if activity == "returning" and not seated.done():
             await asyncio.wait([seated], timeout=_SLOT_WAIT_S)
@@ -62,11 +75,27 @@ class IdleLeases:
         return result
 
     def _begin(self, lease: Lease) -> None:
-        self._slots[lease.queue].step_aside(lease)
+        if lease.delivery.token not in self._aside_ms:
+            self._step_aside(lease)
         if _IDLE_NOTE not in lease.context.notes:
             stopped = lease.context.notes[_IDLE_NOTE] = ExitStack()
             stopped.enter_context(self._keeper.timeout_paused(lease))
             stopped.enter_context(soft_timeout_stopped(lease.context))
+
+    def _step_aside(self, lease: Lease) -> None:
+        now_ms, leases = self._keeper.now_ms(), self._keeper.leases
+        if len(self._aside_ms) >= MAX_IDLE_LEASES:
+            self._aside_ms = {token: ms for token, ms in self._aside_ms.items() if token in leases}
+        if len(self._aside_ms) >= MAX_IDLE_LEASES:
+            self._crowded_until_ms = now_ms + _CROWDED_MS
+            return
+        self._aside_ms[lease.delivery.token] = now_ms
+        self._slots[lease.queue].step_aside(lease)
+
+    def _must_leave(self, token: int) -> bool:
+        now_ms = self._keeper.now_ms()
+        idle_ms = now_ms - self._aside_ms.get(token, now_ms)
+        return now_ms < self._crowded_until_ms and idle_ms >= _EVICT_AFTER_MS
 
     def _held(self, item: CheckpointWrite) -> Lease | None:
         lease = self._keeper.leases.get(item.token)

@@ -338,4 +338,20 @@ RULES = (
         "False",
         ["test_a_receive_that_an_expired_block_leaves_behind_takes_no_message"],
     ),
+    Mutant(
+        "endless-wait-ends-before-its-limit",
+        "A pending wait without a timeout is late once its time limit has passed.",
+        f"{INTERRUPTIONS}.ended_before",
+        "0 < stored.end_ms",
+        "stored.end_ms",
+        ["test_a_limit_that_has_passed_ends_at_once_in_a_run_that_cannot_suspend"],
+    ),
+    Mutant(
+        "idle-runs-are-never-evicted",
+        "A worker that is full of idle runs suspends some, so that other jobs run.",
+        "client/worker/idle_leases.py::IdleLeases._must_leave",
+        "now_ms < self._crowded_until_ms",
+        "False",
+        ["test_a_worker_keeps_a_bounded_number_of_idle_runs_and_all_of_them_finish"],
+    ),
 )

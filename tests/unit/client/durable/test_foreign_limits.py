@@ -9,7 +9,7 @@ import pytest
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, MINUTE, started
 from support.tasks.time_limits import LIMITS, expires, stored_limit
-from timeball.client import current_execution, task
+from timeball.client import Worker, current_execution, task
 
 SECOND = timedelta(seconds=1)
 
@@ -236,3 +236,24 @@ async def test_a_slow_replay_does_not_extend_a_limit_that_expires_in_the_worker(
     async with started(body) as execution:
         assert await execution.result()
         assert execution.elapsed < 62 * SECOND
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+async def test_a_limit_that_has_passed_ends_at_once_in_a_run_that_cannot_suspend(limit):
+    @task
+    async def body() -> None:
+        run, has_ended = current_execution(), asyncio.Event()
+
+        async def wait():
+            await expires(limit, 3_600, lambda: run.receive("never"))
+            has_ended.set()
+
+        await asyncio.gather(wait(), has_ended.wait())
+
+    async with started(body) as execution:
+        await execution.cluster.advance(minutes=30)
+        await execution.worker.stop()
+        await execution.cluster.advance(minutes=40)
+        async with Worker(execution.client, tasks=[body]):
+            await execution.result()
+        assert execution.elapsed < 71 * MINUTE

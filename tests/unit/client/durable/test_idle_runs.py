@@ -19,6 +19,7 @@ from timeball.client import (
     task,
 )
 from timeball.client.testing import VirtualCluster
+from timeball.client.worker import idle_leases
 
 SECOND = timedelta(seconds=1)
 
@@ -248,3 +249,25 @@ async def test_an_idle_run_that_runs_apart_keeps_no_other_crashed_job_waiting():
         await cluster.advance(seconds=90)
         assert await job.state() == "suspended"
         assert await (await other.submit(client)).result(wait_ms=2 * MINUTE) == 3
+
+
+async def test_a_worker_keeps_a_bounded_number_of_idle_runs_and_all_of_them_finish(monkeypatch):
+    monkeypatch.setattr(idle_leases, "MAX_IDLE_LEASES", 3)
+    in_memory, counts = set(), []
+
+    @task(retry=Retry(max_attempts=1))
+    async def parent(number: int) -> int:
+        in_memory.add(number)
+        counts.append(len(in_memory))
+        try:
+            return await receive_unseen(current_execution())
+        finally:
+            in_memory.remove(number)
+
+    async with serving(parent, slots=2) as (_, client):
+        jobs = [await parent.submit(client, number) for number in range(12)]
+        assert await (await double.submit(client, 2)).result(wait_ms=10 * MINUTE) == 4
+        for number, job in enumerate(jobs):
+            await job.send_message("go", number)
+        assert [await job.result(wait_ms=10 * MINUTE) for job in jobs] == list(range(12))
+    assert max(counts) == 3 + 2

@@ -3,7 +3,9 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from functools import partial
+from threading import Thread
 
 import pytest
 
@@ -12,6 +14,7 @@ from support.tasks.replays import HOUR, result_of, started
 from timeball.client import Retry, current_execution, task
 
 retried = task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
+NOTE = {"task": "note", "args": {"text": "once"}}
 
 
 def failing_once():
@@ -116,3 +119,28 @@ async def test_a_caught_error_is_stored_before_later_work_of_a_pool(caught_by):
 
     await result_of(plain)
     assert calls == [0]
+
+
+@pytest.mark.parametrize("has_context", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_change_in_a_thread_is_made_once_or_causes_a_warning(has_context, is_async):
+    def start_thread() -> Thread:
+        enqueue = partial(current_execution().sync_client.create, task="note", payload=NOTE)
+        thread = Thread(target=partial(copy_context().run, enqueue) if has_context else enqueue)
+        thread.start()
+        return thread
+
+    def plain() -> None:
+        start_thread().join()
+        current_execution().sync.sleep("pause", HOUR)
+
+    async def awaiting() -> None:
+        await asyncio.to_thread(start_thread().join)
+        await current_execution().sleep("pause", HOUR)
+
+    async with started(retried(awaiting if is_async else plain), pooled.note) as execution:
+        await execution.result()
+        jobs = [job async for job in execution.client.jobs(task="note")]
+        warnings = (await execution.view()).warnings
+    assert len(jobs) == (1 if has_context else 2)
+    assert ["a thread" in each for each in warnings] == [True] * (not has_context)
