@@ -40,6 +40,7 @@ RECORD_BYTES: Final = 400
 _ID_BYTES: Final = 120
 _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
 _LEVEL_13_FIELDS: Final = 23
+_LEVEL_7_CHECKPOINT_FIELDS: Final = 12
 _PENDING: Final = CheckpointStatus.PENDING
 
 
@@ -147,7 +148,7 @@ class ExecutionTable:
         if record.streams is not None and not record.streams.shared:
             record = replace(record, streams=astuple(record.streams)[:-1])
         generation, checkpoints, *rest = astuple(record)
-        checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
+        checkpoints = [_stored_checkpoint(one) for one in checkpoints]
         fields = (generation, checkpoints, *rest)
         if any(fields[_LEVEL_13_FIELDS:]):
             return fields
@@ -343,6 +344,15 @@ class ExecutionTable:
             self.put(checkpoint)
         for message in messages:
             self.add_message(message)
+
+
+def _stored_checkpoint(checkpoint: Checkpoint) -> tuple[object, ...]:
+    """Return its fields, without those of later feature levels while they are unused."""
+    fields = astuple(checkpoint)
+    end = len(fields)
+    while end > _LEVEL_7_CHECKPOINT_FIELDS and not fields[end - 1]:
+        end -= 1
+    return fields[:end]
 
 
 def checkpoint_bytes(checkpoint: Checkpoint) -> int:

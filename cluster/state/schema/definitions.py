@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.named_limits import Uses
 
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
@@ -140,6 +141,7 @@ OPTION_LEVELS: dict[str, int] = {
     "cleanup_timeout_ms": feature_levels.CLEANUP,
     "hold_key": feature_levels.HELD_KEYS,
     "deadline_ms": feature_levels.DEADLINES,
+    "limits": feature_levels.NAMED_LIMITS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -169,6 +171,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cleanup_timeout_ms: int = 0
     hold_key: bool | None = None
     deadline_ms: int = 0
+    limits: Uses = ()
+    """Each lease needs all of these; see `apply.named_limits`."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -14,6 +14,7 @@ from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
+from timeball.cluster.state.schema.named_limits import Acquisition, Uses
 from timeball.cluster.state.schema.streams import Append, Shared, StreamsRecord
 
 MAX_CHECKPOINTS: Final = 10_000
@@ -48,6 +49,7 @@ class CheckpointKind(enum.IntEnum):
     SLEEP = 1
     RECEIVE = 2
     CALL = 3
+    ACQUIRE = 4  # feature level 14
 
 
 class CheckpointStatus(enum.IntEnum):
@@ -84,6 +86,7 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Why a call failed: its child's last error, or one of the `CHILD_` types."""
     call_hash: int = 0  # feature level 10
     """Identifies the call that created it (0: unknown). Only workers interpret it."""
+    acquisition: Acquisition | None = None  # feature level 14
 
     @property
     def end_ms(self) -> int:
@@ -215,6 +218,12 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     append: Append | None = None  # feature level 12
     shared: Shared = ()  # feature level 13
     activity: Activity | None = None  # feature level 13
+    uses: Uses = ()  # feature level 14, like the next two
+    """What an `ACQUIRE` asks for. It may have a deadline, like a `RECEIVE`."""
+    has_turn: bool = False
+    """The leader knows of no earlier waiter, so the `ACQUIRE` is granted if its limits allow it."""
+    settles: bool = False
+    """`uses` has the real costs of the `ACQUIRE` `name`, or of the lease itself if that is ""."""
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -237,6 +246,8 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     output: bytes = b""
     drop: tuple[str, ...] = ()  # feature level 10, like the next
     cleaned_up: bool = False
+    unstarted: bool = False  # feature level 14
+    """The worker postpones the lease without having called its handler."""
 
 
 class Annotation(msgspec.Struct, frozen=True, array_like=True, gc=False):

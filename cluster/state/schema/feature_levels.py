@@ -90,3 +90,6 @@ UNINTERRUPTED_STREAMS: Final = 13  # a lack of room for items ends no lease
 
 DEADLINES: Final = 14  # of whole jobs
 PAUSED_EXECUTIONS: Final = 14
+
+NAMED_LIMITS: Final = 14
+UNUSED_LEASES: Final = 14  # one that never started gives its share of rate limits back

@@ -27,6 +27,7 @@ from timeball.cluster.state.schema.declarations import Declaration, StoreUse
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
+from timeball.cluster.state.schema.named_limits import Allowance
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.state.schema.settings import (
@@ -34,6 +35,7 @@ from timeball.cluster.state.schema.settings import (
     ClusterSettings,
     QueueChange,
     QueueSettings,
+    RateLimit,
 )
 from timeball.cluster.state.schema.workflows import GraphPart
 
@@ -216,12 +218,17 @@ class Release(Operation, frozen=True, tag=7):
     """Give up leases (job, nominal_ms, token). Result: one `ItemResult` each.
 
     A released execution is due again at once, and the attempt does not count. No later report with
-    that token is accepted.
+    that token is accepted. `unstarted` (level 14) has the tokens whose handlers were never called.
     """
 
     ITEMS = "holds"
 
     holds: Sequence[tuple[int, int, int]]
+    unstarted: Sequence[int] = ()
+
+    def required_level(self) -> int:
+        """Return the level of unused leases, if it names any."""
+        return feature_levels.UNUSED_LEASES if self.unstarted else self.LEVEL
 
 
 class Expire(Operation, frozen=True, tag=8):
@@ -863,6 +870,8 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
             level = feature_levels.STREAMS
         if any(item.shared for item in self.items):
             level = feature_levels.SHARED_STREAMS
+        if any(item.uses or item.settles for item in self.items):
+            level = feature_levels.NAMED_LIMITS
         return max([level, *(child.required_level() for child in children)])
 
 
@@ -876,6 +885,8 @@ class Suspend(Operation, frozen=True, tag=62):
 
     def required_level(self) -> int:
         """Return the level that the operation or one of its items needs."""
+        if any(item.unstarted for item in self.items):
+            return feature_levels.UNUSED_LEASES
         if any(item.cleaned_up for item in self.items):
             return feature_levels.CLEANUP
         return feature_levels.REPLAY_FACTS if any(item.drop for item in self.items) else self.LEVEL
@@ -1017,6 +1028,63 @@ class SetPaused(AdminOperation, frozen=True, tag=76):
     nominal_ms: int
     paused: bool
     reason: str = ""
+
+
+class DeclareLimit(AdminOperation, frozen=True, tag=90):
+    """Create a named limit, or change what is declared for it. Result: `ChangeStatus`.
+
+    An operator's value for the whole limit stays, unless the declared one changes or `force` is
+    set. Those for single keys always stay.
+    """
+
+    LEVEL = feature_levels.NAMED_LIMITS
+
+    name: str
+    app: str
+    allowance: Allowance
+    expected: Allowance | None  # what the leader saw declared
+    force: bool = False
+
+
+class ConfigureLimit(AdminOperation, frozen=True, tag=91):
+    """Change the `Override` of one key, or of the whole limit (None). Result: `ChangeStatus`.
+
+    -1 or None leaves a field unchanged. `reset` first removes the override. A limit that does not
+    exist is created if the whole of it is given an allowance, and is `UNKNOWN` otherwise.
+    """
+
+    LEVEL = feature_levels.NAMED_LIMITS
+
+    name: str
+    key: str | None
+    max_concurrency: int = -1
+    rate_limit: RateLimit | None = None
+    paused: bool | None = None
+    reset: bool = False
+
+
+class HoldLimit(AdminOperation, frozen=True, tag=92):
+    """Grant nothing of one key, or of the whole limit (None), for a time. Result: `ChangeStatus`.
+
+    The hold lasts until `until_ms` or, if that is 0, for `delay_ms`. A longer one stays, unless
+    `shorten` is set.
+    """
+
+    LEVEL = feature_levels.NAMED_LIMITS
+
+    name: str
+    key: str | None
+    until_ms: int = 0
+    delay_ms: int = 0
+    shorten: bool = False
+
+
+class DeleteLimit(AdminOperation, frozen=True, tag=93):
+    """Delete a limit with its overrides. Jobs that use it then wait. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.NAMED_LIMITS
+
+    name: str
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

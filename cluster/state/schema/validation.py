@@ -24,6 +24,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
+from timeball.cluster.state.schema.named_limits import MAX_COST, MAX_USES, Allowance, Uses
 from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, RateLimit
 
 
@@ -60,6 +61,7 @@ def is_valid_options(options: Options) -> bool:
         and len(options.task) <= limits.MAX_TASK_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)
+        and (not options.limits or (are_valid_uses(options.limits) and workflow is None))
         and 0 <= options.expires_ms <= limits.MAX_TIME_MS
         and 0 <= options.expires_after_ms <= limits.MAX_DURATION_MS
         and 0 <= options.cleanup_timeout_ms <= limits.MAX_DURATION_MS
@@ -101,7 +103,7 @@ def is_valid_queue(name: str, settings: QueueSettings) -> bool:
         and settings.state in QUEUE_STATES
         and 0 <= settings.max_concurrency <= limits.MAX_CONCURRENCY
         and 0 <= settings.max_concurrency_per_key <= limits.MAX_CONCURRENCY
-        and (rate is None or _is_rate(rate))
+        and (rate is None or _is_rate(rate, limits.MAX_RATE))
         and 0 <= settings.archive_keep_ms <= limits.MAX_SETTING
         and 0 <= settings.archive_max_bytes <= limits.MAX_SETTING
         and 0 <= settings.max_pending <= limits.MAX_SETTING
@@ -109,11 +111,29 @@ def is_valid_queue(name: str, settings: QueueSettings) -> bool:
     )
 
 
-def _is_rate(rate: RateLimit) -> bool:
+def are_valid_uses(uses: Uses) -> bool:
+    """Check the uses of named limits that a job or an acquisition has."""
+    for use in uses:
+        if not (
+            0 < len(use.limit) <= limits.MAX_QUEUE_CHARS
+            and len(use.key) <= limits.MAX_KEY_CHARS
+            and 0 <= use.cost <= MAX_COST
+        ):
+            return False
+    return len({(use.limit, use.key) for use in uses}) == len(uses) <= MAX_USES
+
+
+def is_valid_allowance(allowance: Allowance) -> bool:
+    """Check the allowance of a named limit."""
+    rate, places = allowance.rate_limit, allowance.max_concurrency
+    return 0 <= places <= limits.MAX_CONCURRENCY and (rate is None or _is_rate(rate, MAX_COST))
+
+
+def _is_rate(rate: RateLimit, highest: int) -> bool:
     return (
-        0 < rate.executions <= limits.MAX_RATE
+        0 < rate.executions <= highest
         and 0 < rate.per_ms <= limits.MAX_RATE_PERIOD_MS
-        and 0 <= rate.burst <= limits.MAX_RATE
+        and 0 <= rate.burst <= highest
     )
 
 

@@ -390,7 +390,7 @@ class Recorder:
 
     def write(self, hold: tuple[int, int, int]) -> durable.CheckpointWrite:
         rng = self.rng
-        kind = rng.choice(list(durable.CheckpointKind))
+        kind = rng.choice(list(durable.CheckpointKind)[: durable.CheckpointKind.ACQUIRE])
         deadline = rng.choice([{"delay_ms": rng.choice([0, 900])}, {"until_ms": self.now_ms + 500}])
         parts = [
             {"value": blob(rng, 0, 9, 900)},

@@ -1,0 +1,143 @@
+"""Named limits and their uses, as the log and snapshots store them (decision 0047).
+
+All structs are positional. Add a field only at the end, with a default.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+import msgspec
+
+from timeball.cluster.state.schema.settings import RateLimit
+
+MAX_LIMITS: Final = 10_000
+MAX_USES: Final = 8
+"""Of one job, or of one acquisition."""
+MAX_COST: Final = 10**9
+"""A cost, and the rate and burst of a named limit."""
+MAX_HOLD_MS: Final = 31 * 86_400_000
+
+LimitKey: TypeAlias = tuple[str, str]
+"""The name of a limit, and one of its keys."""
+
+
+class LimitUse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A share of one key of a limit: `cost` of its rate, and one place of its concurrency.
+
+    The uses that name no key share the key "". No two uses of a tuple have the same limit and key.
+    """
+
+    limit: str
+    key: str = ""
+    cost: int = 1
+
+
+Uses: TypeAlias = tuple[LimitUse, ...]
+
+
+class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What each key of a limit may use. 0 or None means no limit."""
+
+    max_concurrency: int = 0
+    rate_limit: RateLimit | None = None
+
+    @property
+    def max_cost(self) -> int:
+        """The highest cost that can ever fit."""
+        rate = self.rate_limit
+        return MAX_COST if rate is None else rate.burst or rate.executions
+
+
+class Override(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What an operator has set for a limit or for one key. -1 or None leaves a value as it is.
+
+    A `rate_limit` with zero executions removes the rate limit.
+    """
+
+    max_concurrency: int = -1
+    rate_limit: RateLimit | None = None
+    paused: bool = False
+
+    def over(self, allowance: Allowance) -> Allowance:
+        """Return an allowance with these values in place of its own."""
+        places, rate = self.max_concurrency, self.rate_limit or allowance.rate_limit
+        return Allowance(
+            allowance.max_concurrency if places == -1 else places,
+            rate if rate is not None and rate.executions else None,
+        )
+
+
+NO_OVERRIDE: Final = Override()
+
+
+class LimitRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
+    """Base class of what snapshots store of named limits."""
+
+
+class LimitDefinition(LimitRecord, frozen=True, tag=1):
+    """A limit, without what is stored for single keys."""
+
+    name: str
+    app: str = ""
+    declared: Allowance | None = None
+    """What the code of `app` says; None if an operator created the limit."""
+    superseded: tuple[Allowance, ...] = ()
+    """What was declared before, newest first."""
+    override: Override = NO_OVERRIDE
+    held_until_ms: int = 0
+
+    @property
+    def allowance(self) -> Allowance:
+        """That of each key without an override."""
+        return self.override.over(self.declared or Allowance())
+
+
+class OverrideRecord(LimitRecord, frozen=True, tag=2):
+    """The override of one key."""
+
+    limit: str
+    key: str
+    override: Override
+
+
+class KeyRecord(LimitRecord, frozen=True, tag=3):
+    """The fields of a `KeyState`, and from `rate` on those of its `RateMeter`."""
+
+    limit: str
+    key: str
+    check_ms: int
+    held_until_ms: int
+    changed_ms: int = 0
+    rate: RateLimit | None = None
+    charged: int = 0
+    charged_ms: int = 0
+    starts: list[tuple[int, int]] | None = None
+
+
+class LeaseShare(LimitRecord, frozen=True, tag=4):
+    """What one lease has of named limits. Its job may be changed meanwhile."""
+
+    token: int
+    places: tuple[LimitKey, ...]
+    paid: Uses = ()
+    """The job's own uses, unless the lease is a resumption."""
+    acquired: str = ""
+    """The `ACQUIRE` checkpoint that was granted together with the lease."""
+    settled: bool = False
+    """The task has reported the real costs of `paid`."""
+
+
+AnyLimitRecord: TypeAlias = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare
+
+
+class Acquisition(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What an `ACQUIRE` checkpoint asks for, and what became of that."""
+
+    uses: Uses
+    """With the real costs, once it is `settled`."""
+    places: tuple[LimitKey, ...] = ()
+    """The keys that limited concurrency at the grant. Each later lease takes a place of them too,
+    until it is settled.
+    """
+    settled: bool = False
