@@ -18,12 +18,13 @@ import copy
 import functools
 import inspect
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from timeball.client.agents import calls, retries
+from timeball.client.agents.limits import Limits, ModelLimits
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.handlers.threads import HANDLER_THREADS
@@ -46,7 +47,7 @@ try:
     from langgraph.prebuilt import ToolNode
     from pydantic import BaseModel
 
-    from timeball.client.agents.langgraph_values import Codec, leaves
+    from timeball.client.agents.langgraph_values import Codec, leaves, tokens_of
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"this module needs pip install '.[langgraph]', run in a clone of Timeball ({error})",
@@ -81,19 +82,28 @@ _FINAL_ERRORS = (
 
 
 def create_agent(
-    *args: Any, stream: str | None = None, middleware: Sequence[Any] = (), **options: Any
+    *args: Any,
+    stream: str | None = None,
+    limits: Limits = (),
+    token_limits: Limits = (),
+    middleware: Sequence[Any] = (),
+    **options: Any,
 ) -> CompiledStateGraph[Any, Any, Any, Any]:
     """Return the agent of LangChain's `create_agent`, made durable. It takes the same arguments.
 
     Args:
         stream: The stream to which the text of the model is written as it arrives.
+        limits: The named limits that each call of a model takes from, and holds after a 429.
+        token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
         middleware: As in LangChain. Models and tools that it chooses for a call are covered too.
     """
     agent = agents.create_agent(*args, middleware=[*middleware, _Checkpoints()], **options)
-    return durable(agent, stream=stream)
+    return durable(agent, stream=stream, limits=limits, token_limits=token_limits)
 
 
-def durable(target: T, /, *, stream: str | None = None) -> T:
+def durable(
+    target: T, /, *, stream: str | None = None, limits: Limits = (), token_limits: Limits = ()
+) -> T:
     """Return a copy of a compiled graph, a chat model or a tool that is durable inside a task.
 
     A graph includes its subgraphs and the tools of its `ToolNode`s. Wrap its models separately.
@@ -101,11 +111,15 @@ def durable(target: T, /, *, stream: str | None = None) -> T:
     Args:
         target: A compiled `StateGraph`, a chat model with or without `bind_tools`, or a tool.
         stream: For a graph, the stream to which the text of its models is written as it arrives.
+        limits: For a graph, as in `create_agent`.
+        token_limits: For a graph, as in `create_agent`.
     """
+    place = _Place(calls.TokenStream(stream), ModelLimits(limits, token_limits))
     if isinstance(target, CompiledStateGraph):
-        return cast(T, _durable_graph(target, calls.TokenStream(stream)))
-    if stream is not None:
-        raise TypeError("stream belongs to the graph: durable(builder.compile(), stream=…)")
+        return cast(T, _durable_graph(target, place))
+    if stream is not None or place.limits:
+        what = "stream" if stream is not None else "limits"
+        raise TypeError(f"{what} belongs to the graph: durable(builder.compile(), {what}=…)")
     if isinstance(target, runnables.RunnableBinding):
         return cast(T, target.model_copy(update={"bound": durable(target.bound)}))
     if isinstance(target, BaseChatModel | BaseTool):
@@ -155,6 +169,7 @@ class _Place:
     """The node, tool or model call that is running."""
 
     tokens: calls.TokenStream = calls.TokenStream(None)  # noqa: RUF009 (it is frozen)
+    limits: ModelLimits = field(default_factory=ModelLimits)
     owner: BaseChatModel | BaseTool | None = None
     prompts: set[str] = field(default_factory=set)
     """The digests of what models have been asked here."""
@@ -182,21 +197,21 @@ def _entering(place: _Place) -> Iterator[None]:
 # --- graphs ----------------------------------------------------------------------------------
 
 
-def _durable_graph(original: _Graph, tokens: calls.TokenStream) -> _Graph:
+def _durable_graph(original: _Graph, place: _Place) -> _Graph:
     graph = _extended(original, _DurableGraph)
     graph.config = merge_configs(graph.config, {"callbacks": [_GUARD]})
     graph.nodes = {}
     for name, node in original.nodes.items():
         bound = inner = node.bound
         if isinstance(bound, CompiledStateGraph) and not isinstance(bound, _DurableGraph):
-            bound = _durable_graph(bound, tokens)
+            bound = _durable_graph(bound, place)
         if isinstance(inner, runnables.RunnableWithFallbacks):
             inner = inner.runnable
         if isinstance(inner, ToolNode):
             inner.tools_by_name.update({k: durable(v) for k, v in inner.tools_by_name.items()})
         graph.nodes[name] = scoped = node.copy({"bound": bound})
         if scoped.node is not None:
-            scoped.node = _Node(name, scoped.node, inner, tokens)
+            scoped.node = _Node(name, scoped.node, inner, place)
     return graph
 
 
@@ -315,9 +330,9 @@ class _Node(runnables.Runnable[Any, Any]):
     """Runs a node and its conditional edges in a scope."""
 
     def __init__(
-        self, name: str, node: runnables.Runnable[Any, Any], body: object, tokens: calls.TokenStream
+        self, name: str, node: runnables.Runnable[Any, Any], body: object, place: _Place
     ) -> None:
-        self.name, self._node, self._tokens = name, node, tokens
+        self.name, self._node, self._of_graph = name, node, place
         self._has_tools = isinstance(body, ToolNode)
         self._blocks = getattr(body, "afunc", True) is None
         """LangChain runs a plain hook in the event loop, where it could make no durable call."""
@@ -349,7 +364,7 @@ class _Node(runnables.Runnable[Any, Any]):
     @contextmanager
     def _scope(self, config: Any) -> Iterator[ExecutionContext | None]:
         """Yield the run if the input must be checked, because only its position names a `Send`."""
-        with _entering(_Place(self._tokens)):
+        with _entering(_Place(self._of_graph.tokens, self._of_graph.limits)):
             if (run := calls.durable_run()) is None:
                 yield None
                 return
@@ -406,7 +421,7 @@ class _DurableModel(_Model):
                     request.add(model.invoke(input, config, **options))
             return request.dump()
 
-        return request.load(calls.checkpoint_sync(request.name, call))
+        return request.load(request.checkpoint(ModelLimits.checkpoint_sync, call))
 
     async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
         model: Any = super()
@@ -423,7 +438,7 @@ class _DurableModel(_Model):
                     request.add(await model.ainvoke(input, config, **options))
             return request.dump()
 
-        return request.load(await calls.checkpoint(request.name, call))
+        return request.load(await request.checkpoint(ModelLimits.checkpoint, call))
 
     def stream(self, input: Any, config: Any = None, **options: Any) -> Iterator[Any]:
         if _is_intercepted(self):
@@ -463,11 +478,15 @@ class _Request:
         self._tokens = calls.TokenStream(None) if TAG_NOSTREAM in config["tags"] else place.tokens
         has_cache = model.cache is not False and (model.cache or get_llm_cache()) is not None
         self.is_streamed = self._tokens.is_open and not has_cache  # `stream` ignores a cache
-        self._model = model
+        self._model, self._limits = model, place.limits
         self._parts: list[Any] = []
         self._prompt = calls.digest(_text_of(prompt))
         place.prompts.add(self._prompt)
         self._is_one_of_several = len(place.prompts) > 1
+
+    def checkpoint(self, method: Callable[..., Any], call: Callable[[], Any]) -> Any:
+        model = getattr(self._model, "model_name", None) or getattr(self._model, "model", "")
+        return method(self._limits, self.name, call, str(model), tokens_of)
 
     @contextmanager
     def sending(self) -> Iterator[None]:
@@ -569,5 +588,6 @@ def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
         arguments = {name: arguments.get(name) for name in tool.args}
     text = json.dumps(arguments, default=_text_of)
     functions = (getattr(tool, name, None) for name in ("func", "coroutine", "_run", "_arun"))
-    with calls.tool_scope(run, tool.name, str(call_id), text), _entering(_Place(owner=tool)):
+    place = _Place(limits=_place().limits, owner=tool)
+    with calls.tool_scope(run, tool.name, str(call_id), text), _entering(place):
         yield not any(map(calls.is_marked, functions))

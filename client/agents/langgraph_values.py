@@ -45,6 +45,12 @@ def leaves(value: object) -> Iterator[object]:
         yield from leaves(fields)
 
 
+def tokens_of(stored: Any) -> int:
+    """Return the tokens that the stored call of a model has used; 0 if they are unknown."""
+    usage = getattr(Codec().load(stored["response"]), "usage_metadata", None) or {}
+    return int(usage.get("total_tokens", 0))
+
+
 class Codec:
     """Stores the result of one call. `given` is what a tool was called with."""
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 from timeball.client.agents import calls, retries
+from timeball.client.agents.limits import Limits, ModelLimits
 from timeball.client.handlers.context import NonRetryable, current_execution
 
 try:
@@ -52,18 +53,24 @@ class DurableRunner:
 
     Args:
         stream: The stream to which the text of the models is written as it arrives.
+        limits: The named limits that each call of a model takes from, and holds after a 429.
+        token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
     """
 
-    def __init__(self, *, stream: str | None = None) -> None:
+    def __init__(
+        self, *, stream: str | None = None, limits: Limits = (), token_limits: Limits = ()
+    ) -> None:
         self._tokens = calls.TokenStream(stream)
+        self._limits = ModelLimits(limits, token_limits)
 
     async def run(
         self, starting_agent: Agent[Any], input: Input, **options: Any
     ) -> agents.RunResult:
         """Run an agent, and the agents that it hands off to."""
         if calls.durable_run() is None:
+            self._limits.warn_if_ignored()
             return await agents.Runner.run(starting_agent, input, **options)
-        run = _Run(self._tokens, starting_agent, input, options)
+        run = _Run(self._tokens, self._limits, starting_agent, input, options)
         try:
             with run.scope(), _marking_errors():
                 await run.check_prompt()
@@ -76,6 +83,7 @@ class DurableRunner:
     ) -> agents.RunResult:
         """Like `run`, in a plain task."""
         if calls.durable_run() is None:
+            self._limits.warn_if_ignored()
             return agents.Runner.run_sync(starting_agent, input, **options)
         if not hasattr(_THREAD, "loop"):  # it is kept, because a model's connections belong to it
             _THREAD.loop = asyncio.new_event_loop()
@@ -88,8 +96,9 @@ class DurableRunner:
     ) -> agents.RunResultStreaming:
         """Start an agent. Its events have each response whole, once that is stored."""
         if calls.durable_run() is None:
+            self._limits.warn_if_ignored()
             return agents.Runner.run_streamed(starting_agent, input, context, **options)
-        run = _Run(self._tokens, starting_agent, input, options)
+        run = _Run(self._tokens, self._limits, starting_agent, input, options)
         inner = contextvars.copy_context()  # the caller's own calls stay outside the run's scope
         scopes = ExitStack()
         inner.run(scopes.enter_context, run.scope())
@@ -127,7 +136,12 @@ class _Run:
     """One run of an agent in a task."""
 
     def __init__(
-        self, tokens: calls.TokenStream, agent: Agent[Any], input: Input, options: dict[str, Any]
+        self,
+        tokens: calls.TokenStream,
+        limits: ModelLimits,
+        agent: Agent[Any],
+        input: Input,
+        options: dict[str, Any],
     ) -> None:
         if isinstance(input, RunState):
             asking = [each.agent for each in input.get_interruptions()]
@@ -138,7 +152,7 @@ class _Run:
                 )
         config = options.get("run_config") or {}
         is_own = isinstance(config, dict) and "model_provider" not in config
-        self.tokens = tokens
+        self.tokens, self.limits = tokens, limits
         self.agent = _durable_agent(agent, {})
         self.options = _durable_options({**options, "run_config": config})
         self._own_provider = self.options["run_config"].model_provider if is_own else None
@@ -200,7 +214,11 @@ def _marking_errors() -> Iterator[None]:
         raise
 
 
-async def _checkpoint(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+async def _checkpoint(
+    name: str,
+    function: Callable[[], Awaitable[Any]],
+    checkpoint: Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]] = calls.checkpoint,
+) -> Any:
     async def call() -> Any:
         try:
             return calls.storable(await function())
@@ -208,7 +226,7 @@ async def _checkpoint(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
             vars(error)[_IS_FROM_CALL] = True
             raise
 
-    return calls.restored(await calls.checkpoint(name, call))
+    return calls.restored(await checkpoint(name, call))
 
 
 def _scope(name: str, *args: Any) -> AbstractContextManager[None]:
@@ -393,10 +411,16 @@ class _Model(_Proxy):
                 raise
 
         await run.check_prompt()
-        stored = await _checkpoint("model", request)
+        model = str(getattr(self.wrapped, "model", ""))
+        limited = functools.partial(run.limits.checkpoint, model=model, count=_tokens_of)
+        stored = await _checkpoint("model", request, limited)
         if any(item.get("type") == "configuration_update" for item in stored["output"]):
             _refuse("a replay cannot rebuild a configuration_update; turn off persistent reasoning")
         return values.load_response(stored)
+
+
+def _tokens_of(stored: Any) -> int:
+    return deserialize_usage(calls.restored(stored)["usage"]).total_tokens
 
 
 # --- tools -----------------------------------------------------------------------------------

@@ -14,9 +14,11 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 from timeball.client.agents import calls, retries
+from timeball.client.agents.limits import Limits, ModelLimits
 from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
 from timeball.client.handlers.context import NonRetryable, current_execution
 
@@ -70,6 +72,8 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         name: The start of the checkpoints' names. Default: the agent's `name`, or "agent".
         models: By any id, the `Model` objects other than the agent's own that a run may use.
         event_stream_handler: Gets the run's events. A replay does not repeat them.
+        limits: The named limits that each call of a model takes from, and holds after a 429.
+        token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
     """
 
     engine_spec = durable_exec.DurabilityEngineSpec(
@@ -94,8 +98,11 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         name: str | None = None,
         models: Mapping[str, Model] | None = None,
         event_stream_handler: EventStreamHandler[Any] | None = None,
+        limits: Limits = (),
+        token_limits: Limits = (),
     ) -> None:
         self._tokens = calls.TokenStream(stream)
+        self._limits = ModelLimits(limits, token_limits)
         self._on_events = event_stream_handler
         self._leaves: list[toolsets.AbstractToolset[Any]] = []
         handler = event_stream_handler if stream is None else self._handle_events
@@ -117,7 +124,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
 
     def get_durable_operation_backend(self) -> durable_exec.DurableOperationBackend[Any]:
         """Return what turns operations into checkpoints."""
-        return _Checkpoints(self.name, self._leaves, stores_events=self._on_events is not None)
+        return _Checkpoints(self.name, self._leaves, self._limits, self._on_events is not None)
 
     def get_wrapper_toolset(
         self, toolset: toolsets.AbstractToolset[Any]
@@ -150,6 +157,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
     ) -> AgentRunResult[Any]:
         """Run the agent in a scope of its own, and decide whether its error is worth a retry."""
         if (run := calls.durable_run()) is None:
+            self._limits.warn_if_ignored()
             return await handler()
         outer = _AGENT_RUN.set(_AgentRun(ctx.usage))
         try:
@@ -255,13 +263,18 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
     """Runs each operation as the next checkpoint of its kind in the current scope."""
 
     def __init__(
-        self, agent_name: str, leaves: list[toolsets.AbstractToolset[Any]], stores_events: bool
+        self,
+        agent_name: str,
+        leaves: list[toolsets.AbstractToolset[Any]],
+        limits: ModelLimits,
+        stores_events: bool,
     ) -> None:
         config = durable_exec.RoleBasedOperationConfig[Mapping[str, Any]](
             model={}, event={}, capability={}, tool={}, resolve_tool=self._config_of_tool
         )
         super().__init__(agent_name=agent_name, config=config)
         self._prefix = f"{agent_name}__"
+        self._limits = limits
         self._stores_events = stores_events
         self._tools = {x.id: x.tools for x in leaves if isinstance(x, toolsets.FunctionToolset)}
 
@@ -285,8 +298,8 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         **_: object,
     ) -> object:
         match operation_id:
-            case durable_exec.ModelRequestId():
-                return await _request(body)
+            case durable_exec.ModelRequestId(model_name=model):
+                return await _request(body, model, self._limits)
             case durable_exec.ToolsetCallToolId():
                 return await _tool_result(body)
             case durable_exec.ToolsetValidateToolArgumentsId():
@@ -302,7 +315,11 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         return await _checkpoint(name.removeprefix(self._prefix), body)
 
 
-async def _checkpoint(name: str, body: Callable[[], Awaitable[object]]) -> object:
+async def _checkpoint(
+    name: str,
+    body: Callable[[], Awaitable[object]],
+    checkpoint: Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]] = calls.checkpoint,
+) -> object:
     """Also tell the instrumentation whether it ran, so that a replay's spans are left out."""
     has_run = False
 
@@ -312,7 +329,7 @@ async def _checkpoint(name: str, body: Callable[[], Awaitable[object]]) -> objec
         return calls.storable(await body())
 
     try:
-        return calls.restored(await calls.checkpoint(name, call))
+        return calls.restored(await checkpoint(name, call))
     finally:
         durable_exec.record_durable_unit(executed=has_run)
 
@@ -408,7 +425,7 @@ class ModelFailed(Exception):
     """
 
 
-async def _request(body: Callable[[], Awaitable[object]]) -> object:
+async def _request(body: Callable[[], Awaitable[Any]], model: str, limits: ModelLimits) -> object:
     async def call() -> object:
         try:
             return await body()
@@ -417,11 +434,26 @@ async def _request(body: Callable[[], Awaitable[object]]) -> object:
                 _name_of(type(error)), _fields_of(error), _partial_of(error)
             ) from error
 
+    limited = partial(limits.checkpoint, model=model, count=_tokens_of, pause_after=_pause_after)
     try:
-        return await _checkpoint("model", call)
+        return await _checkpoint("model", call, limited)
     except ModelFailed as failed:
         raised = failed.__cause__ or _rebuilt(*failed.args)
     raise raised
+
+
+def _tokens_of(stored: Any) -> int:
+    result = calls.restored(stored)
+    usage = result.get("response", result).get("usage") or {}  # a streamed one may be wrapped
+    return int(usage.get("input_tokens", 0) + usage.get("output_tokens", 0))
+
+
+def _pause_after(failed: Exception) -> timedelta | None:
+    error = failed.__cause__ if isinstance(failed, ModelFailed) else None
+    is_429 = getattr(error, "status_code", None) == 429
+    if is_429 or isinstance(error, exceptions.ModelRateLimitError):
+        return retries.as_pause(_wait_s(failed))
+    return None
 
 
 def _name_of(kind: type) -> str:
@@ -446,12 +478,12 @@ def _partial_of(error: exceptions.ModelAPIError) -> dict[str, object]:
     }
 
 
-def _rebuilt(name: str, fields: dict[str, Any], partial: dict[str, object]) -> Exception:
+def _rebuilt(name: str, fields: dict[str, Any], begun: dict[str, object]) -> Exception:
     base = exceptions.ModelAPIError
     kind = next((each for each in _subclasses(base) if _name_of(each) == name), base)
     error = kind.__new__(kind, fields["message"])
     vars(error).update(fields)
-    for attribute, response in partial.items():
+    for attribute, response in begun.items():
         setattr(error, attribute, durable_exec.JSON_CODEC.load(messages.ModelResponse, response))
     return error
 

@@ -20,23 +20,42 @@ from timeball.client.handlers.context import (
 )
 
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
+_PAUSE_S = 1
 _MAX_WAIT_S = 24 * 3_600
 """A header that asks for more is more likely wrong than a quota that lasts so long."""
 
 
 def mark_provider_error(error: BaseException) -> None:
     """Mark an error that has an HTTP response, in the shape of the OpenAI and Anthropic clients."""
-    response = getattr(error, "response", None)
-    status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
-    if not isinstance(status, int):
+    status, headers = _response_of(error)
+    if status is None:
         return
-    given = getattr(error, "headers", None) or getattr(response, "headers", None) or {}
-    headers = {name.lower(): value for name, value in given.items()}
     # OpenAI reports an account without credit as 429.
     if getattr(error, "code", None) == "insufficient_quota" or is_permanent(status, headers):
         NonRetryable.mark(error)
     else:
         mark_wait(error, _retry_after_s(headers))
+
+
+def pause_after(error: BaseException) -> timedelta | None:
+    """Return how long all who share a quota should wait, if such an error is a 429."""
+    status, headers = _response_of(error)
+    return as_pause(_retry_after_s(headers)) if status == 429 else None
+
+
+def as_pause(seconds: float | None) -> timedelta:
+    """Return the pause for a 429 that has asked for this time, or for none."""
+    is_usable = seconds is not None and math.isfinite(seconds)
+    return timedelta(seconds=min(max(seconds or 0, 0), _MAX_WAIT_S) if is_usable else _PAUSE_S)
+
+
+def _response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
+    response = getattr(error, "response", None)
+    status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
+    if not isinstance(status, int):
+        return None, {}
+    given = getattr(error, "headers", None) or getattr(response, "headers", None) or {}
+    return status, {name.lower(): value for name, value in given.items()}
 
 
 def is_permanent(status: int, headers: Mapping[str, str]) -> bool:

@@ -1,0 +1,123 @@
+"""The calls of an `ExecutionContext` that use named limits: `acquire` and `hold_limit`."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from datetime import datetime, timedelta
+from typing import Any, Protocol, Self
+
+from timeball.client.api.sync_client import run_sync
+from timeball.client.limits import AnyLimit
+
+
+class Share(Protocol):
+    """What one acquisition has taken; see `durable.acquisitions`."""
+
+    def settle(self, limits: Sequence[AnyLimit], blocking: bool) -> Coroutine[Any, Any, None]: ...
+    async def leave(self, has_raised: bool, blocking: bool) -> None: ...
+
+
+class Acquired:
+    """What `ExecutionContext.acquire` has taken. An `async with` block settles it when it ends."""
+
+    def __init__(self, share: Share) -> None:
+        self._share = share
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await self._share.leave(kind is not None, False)
+
+    def settle(self, *limits: AnyLimit) -> Coroutine[Any, Any, None]:
+        """Give back the places in `max_concurrency`, and correct costs: ``settle(tokens.cost(n))``.
+
+        The difference to the estimate is given back, or charged even if that exceeds the rate.
+        Limits that are left out keep their cost. It never waits, and a replay does not repeat it.
+
+        Raises:
+            ValueError: It is settled already, or a limit is not one of those acquired.
+        """
+        return self._share.settle(limits, False)
+
+
+class SyncAcquired:
+    """What `BlockingCalls.acquire` has taken. A `with` block settles it when it ends."""
+
+    def __init__(self, share: Share) -> None:
+        self._share = share
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        run_sync(self._share.leave(kind is not None, True))
+
+    def settle(self, *limits: AnyLimit) -> None:
+        """Like `Acquired.settle`."""
+        run_sync(self._share.settle(limits, True))
+
+
+class RunLimits(Protocol):
+    """The named limits of one lease; see `durable.acquisitions.Acquisitions`."""
+
+    def acquire(self, name: str, limits: Sequence[AnyLimit], blocking: bool) -> Any: ...
+    def hold(
+        self, limit: AnyLimit, until: timedelta | datetime, blocking: bool
+    ) -> Coroutine[Any, Any, None]: ...
+
+
+class _HasLimits(Protocol):
+    @property
+    def acquisitions(self) -> RunLimits: ...
+
+
+class LimitCalls:
+    """A base of `ExecutionContext`."""
+
+    __slots__ = ()
+
+    def start_durable(self) -> _HasLimits:
+        """Return the durable state of the lease (for the worker)."""
+        raise NotImplementedError
+
+    def acquire(self, name: str, /, *limits: AnyLimit) -> Coroutine[Any, Any, Acquired]:
+        """Take from all these limits for the step that follows. Suspend until they all allow it.
+
+        A replay pays again only if that step has no stored outcome, and so runs again. A place in a
+        `max_concurrency` is kept until the result is settled, or the job ends. `Limit.per` refers
+        to the arguments of this task.
+
+        Raises:
+            CheckpointError: A cost can never fit, or the API key may not use a limit.
+        """
+        acquisitions = self.start_durable().acquisitions
+        call: Coroutine[Any, Any, Acquired] = acquisitions.acquire(name, limits, False)
+        return call
+
+    def hold_limit(
+        self, limit: AnyLimit, until: timedelta | datetime, /
+    ) -> Coroutine[Any, Any, None]:
+        """Keep all jobs and steps that share a limit from starting, as a 429 response asks.
+
+        With `Limit.per` or `Limit.key` it holds that key, and otherwise every key. It never
+        shortens an earlier hold, and a replay does not repeat it. This task goes on.
+        """
+        return self.start_durable().acquisitions.hold(limit, until, False)
+
+
+class BlockingLimitCalls:
+    """A base of `BlockingCalls`."""
+
+    __slots__ = ("_durable",)
+
+    _durable: _HasLimits
+
+    def acquire(self, name: str, /, *limits: AnyLimit) -> SyncAcquired:
+        """Like `ExecutionContext.acquire`."""
+        acquired: SyncAcquired = self._durable.acquisitions.acquire(name, limits, True)
+        return acquired
+
+    def hold_limit(self, limit: AnyLimit, until: timedelta | datetime, /) -> None:
+        """Like `ExecutionContext.hold_limit`."""
+        run_sync(self._durable.acquisitions.hold(limit, until, True))
