@@ -135,6 +135,8 @@ if TYPE_CHECKING:
     from timeball.client.handlers.durable_methods import BlockingCalls as BlockingCalls
     from timeball.client.handlers.durable_methods import Snooze as Snooze
     from timeball.client.handlers.durable_methods import Suspended as Suspended
+    from timeball.client.handlers.limit_methods import Acquired as Acquired
+    from timeball.client.handlers.limit_methods import SyncAcquired as SyncAcquired
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout as SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied as ProcessDied
     from timeball.client.handlers.run_hooks import TaskRun as TaskRun
@@ -181,6 +183,7 @@ _LAZY = {
     " current_execution",
     "durable.errors": "BlockTimeout CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
     "handlers.durable_methods": "BlockingCalls Snooze Suspended",
+    "handlers.limit_methods": "Acquired SyncAcquired",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",

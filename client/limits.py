@@ -95,6 +95,11 @@ class Limit:
         return self._with(_cost=self._whole_cost(amount))
 
     @property
+    def has_key(self) -> bool:
+        """Whether `per` or `key` has chosen a key."""
+        return self._key is not None
+
+    @property
     def key_arguments(self) -> tuple[str, ...]:
         """The arguments that the key is known to come from."""
         return (self._key.names or ()) if isinstance(self._key, _FromCall) else ()

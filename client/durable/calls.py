@@ -84,6 +84,9 @@ class DurableCall:
     repeats = ""
     """The name of the failed call that this one tries again, and whose key it shares."""
     call_hash = 0
+    takes_limits = False
+    paid_by: DurableCall | None = None
+    """The acquisition that directly precedes a checkpoint in its branch."""
     shared_streams: dict[str, str] | None = None
     """The streams of a child that its parent gets too, with their names in the parent."""
 

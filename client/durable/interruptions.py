@@ -147,9 +147,9 @@ class Interruptions:
             self._new_cancellations = kept
             for start in range(0, len(due), _NAMES_PER_VALUE):
                 calls = due[start : start + _NAMES_PER_VALUE]
-                receives = [call.name for call in calls if call.kind == "receive"]
+                dropped = [x.name for x in calls if x.kind == "receive" or x.takes_limits]
                 names = [call.name for call in calls]
-                self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=receives)
+                self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
         while self._new_expiries:
             enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
             others = [name for name in enclosed if name not in self.cancelled]

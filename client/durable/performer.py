@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from timeball.client.durable.acquisitions import Acquisitions
 from timeball.client.durable.branches import current_branch, is_alone
 from timeball.client.durable.calls import (
     DeadlineCall,
@@ -95,6 +96,9 @@ class Performer:
         self.limits = TimeLimits(
             self._writer, self._table, self._decision, self._interruptions, self._waits, create
         )
+        self.acquisitions = Acquisitions(
+            self._run, self._context, self._decision, self._table, self._waits, self.limits.made
+        )
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
         """Number a call's name, and compare the call with those of earlier runs."""
@@ -112,6 +116,7 @@ class Performer:
         self.raised.note_call(branch)
         self._reactions.note_call(call.name)
         self.cleanup.note_call(call, blocking, self._has_stored_end)
+        self.acquisitions.note_call(call)
         if call.name not in self._table.stored:
             if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
                 self._decision.fail(left_out)
@@ -121,6 +126,8 @@ class Performer:
     async def perform(self, call: DurableCall, blocking: bool) -> Any:
         """Return the outcome of an admitted call, or raise its error."""
         await self._finish([call], blocking)
+        if not self.cleanup.is_due and (renewal := self.acquisitions.renewal_if_last(call)):
+            await self._finish([renewal], blocking, then=_go_on)
         self._table.streams.note_outcome(call)
         stored = self._table.stored[call.name]
         if _is_error(stored):
@@ -289,6 +296,10 @@ class Performer:
     ) -> None:
         """Create the checkpoints that are missing, and wait until one is no longer pending."""
         call, blocking, table = calls[0], task is None, self._table
+        if renewal := self.acquisitions.renewal_of(call.paid_by):
+            await self._settle([renewal], task, may_stay=False)
+            if not table.is_settled(renewal.name):  # a time limit has expired
+                return
         branch, called_s = task or current_branch(True), self._writer.clock()
         may_stay = may_stay and not blocking and call.name not in table.stored
         self.raised.note_call(branch)

@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 
 from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.acquisitions import AcquireCall, Acquisitions
 from timeball.client.durable.calls import (
     CALLS,
     Awaited,
@@ -58,6 +59,7 @@ from timeball.client.values.value_types import encode_message
 log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
+_CALLS = {**CALLS, "acquire": AcquireCall}
 
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
@@ -90,8 +92,8 @@ class DurableRun:
         """Make a call. Return its outcome with `blocking`, and else a coroutine."""
         name = checked_name(name)
         self.refuse_in_checkpoint(f"{method} {name!r}")
-        self._performer.limits.raise_if_left_behind(CALLS[method].kind)
-        call = CALLS[method](name, *args)
+        self._performer.limits.raise_if_left_behind(_CALLS[method].kind)
+        call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
@@ -122,6 +124,11 @@ class DurableRun:
             return self._performer.first(calls, blocking)
 
         return Awaited(start, partial(self._forgotten, names[0]))
+
+    @property
+    def acquisitions(self) -> Acquisitions:
+        """The calls that use named limits."""
+        return self._performer.acquisitions
 
     def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
         """Return the context manager of a stored time limit."""

@@ -170,6 +170,10 @@ class CheckpointTable:
         """Queue a value, whose write removes the checkpoints in `drop`."""
         self.add_fact(name, "value", value=value, drop=list(drop) or None)
 
+    def queue_write(self, call: DurableCall, fields: Fields) -> None:
+        """Queue a change of a stored checkpoint, to be written like a fact."""
+        self._due[call.name] = call, fields
+
     def has_queued(self, prefix: str) -> bool:
         """Whether a fact whose name starts like this is queued."""
         return any(name.startswith(prefix) for name in list(self._due))

@@ -194,6 +194,7 @@ class ExecutionContext(DurableMethods):
         "packed_progress",
         "retry_on",
         "started_work",
+        "task_call",
         "tell_progress",
         "warnings",
         "worker_access",
@@ -226,6 +227,8 @@ class ExecutionContext(DurableMethods):
         """What the report will carry; not None if the cluster may add some (for the worker)."""
         self.started_work: Enqueues | None = None
         """The jobs that the handler has enqueued, once there are any (for the worker)."""
+        self.task_call: tuple[Any, Mapping[str, Any]] | None = None
+        """The `Parameters` of the task, and the arguments that it has got (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
+from timeball.client.handlers.limit_methods import BlockingLimitCalls, LimitCalls, RunLimits
 from timeball.client.messages import MAX_DELAY_MS, Delivery, NewJob, Suspension
 from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
@@ -101,6 +102,8 @@ class Durable(Protocol):
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
     @property
     def scopes(self) -> OpenScopes: ...
+    @property
+    def acquisitions(self) -> RunLimits: ...
     def timeout(self, name: str, duration: Duration | datetime) -> Any: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
@@ -117,7 +120,7 @@ class Durable(Protocol):
     def rewind(self) -> None: ...
 
 
-class DurableMethods:
+class DurableMethods(LimitCalls):
     """The methods of `ExecutionContext` for durable tasks."""
 
     __slots__ = ()
@@ -341,10 +344,12 @@ class DurableMethods:
         return inside[0].key_of(inside[1])
 
 
-class BlockingCalls:
+class BlockingCalls(BlockingLimitCalls):
     """`ExecutionContext.sync`: the durable calls of a handler in a thread or process."""
 
-    __slots__ = ("_durable",)
+    __slots__ = ()
+
+    _durable: Durable
 
     def __init__(self, durable: Durable) -> None:
         self._durable = durable

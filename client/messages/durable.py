@@ -19,6 +19,7 @@ from timeball.client.messages.base import (
     Token,
 )
 from timeball.client.messages.jobs import NewJob
+from timeball.client.messages.limits import LimitUses
 from timeball.client.messages.streams import StreamAppend, StreamName
 
 MAX_CHECKPOINTS = 10_000
@@ -69,7 +70,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     """Creates a checkpoint, or returns the one that has this name. A repeat serves as a poll.
 
     - `value` stores `value`
-    - `sleep` is done after `delay_ms`, or at `until_ms`
+    - `sleep` is done after `delay_ms`, at `until_ms`, or when it has taken from all its `limits`;
+      with `settle`, those are instead the real costs of a sleep that is done
     - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
     - `call` creates `job`, and ends with it; with `inherit`, the child gets its parent's
       concurrency key and priority; the items of each of the child's `streams` are copied to the
@@ -98,6 +100,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     append: StreamAppend | None = None
     streams: Annotated[dict[StreamName, StreamName], Meta(max_length=100)] | None = None
     watch: WaitWatch | None = None
+    limits: LimitUses | None = None
+    settle: bool = False
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -116,6 +120,17 @@ class ChildError(Answer, frozen=True, omit_defaults=True):
     backtrace: str = ""
     other_queue: bool = False
     """Tells a worker that the child's queue is not the parent's, whose error must not repeat it."""
+
+
+class Acquisition(Answer, frozen=True, omit_defaults=True):
+    """What a sleep with `limits` asks for. Once it is `settled`, these are the real costs."""
+
+    limits: LimitUses
+    token: int = 0
+    """The lease with which it was granted; 0 while it waits."""
+    has_places: bool = False
+    """It counts against a `max_concurrency` until it is settled."""
+    settled: bool = False
 
 
 class Checkpoint(Answer, frozen=True, omit_defaults=True):
@@ -139,6 +154,7 @@ class Checkpoint(Answer, frozen=True, omit_defaults=True):
     call_hash: int = 0
     end_ms: int = 0
     """The cluster's time at which it has ended, or its deadline while it is pending."""
+    acquisition: Acquisition | None = None
 
 
 class Durable(Answer, frozen=True):

@@ -478,6 +478,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
             return run_plain(self._hooks, self._handle, context)
         function: Callable[..., Any] = self.function
+        context.task_call = self._parameters, args
         result, kind = function(**args), self._result_type
         return result if type(result) in kind.simple_types else kind.encode(result)
 
@@ -485,6 +486,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
             return await run_async(self._hooks, self._handle_async, context)
         function: Callable[..., Any] = self.function
+        context.task_call = self._parameters, args
         result, kind = await function(**args), self._result_type
         return result if type(result) in kind.simple_types else kind.encode(result)
 
@@ -497,6 +499,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
+        context.task_call = self._parameters, kwargs
         if self.sensitive:
             mark_sensitive(context, self.sensitive, kwargs)
         return self._result_type.encode(function(**kwargs))
@@ -510,6 +513,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
+        context.task_call = self._parameters, kwargs
         if self.sensitive:
             mark_sensitive(context, self.sensitive, kwargs)
         return self._result_type.encode(await function(**kwargs))
