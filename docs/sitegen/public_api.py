@@ -41,6 +41,7 @@ PAGES = {
         "Durable tasks",
         {
             CLIENT: "StreamReader SyncStreamReader "
+            "Acquired SyncAcquired "
             "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
             "CheckpointMismatch BlockTimeout"
         },
