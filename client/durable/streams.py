@@ -216,6 +216,8 @@ class StreamWriter:
 
         A retry would wait for a child again, so its items go only before a checkpoint or the end.
         """
+        if not self._failed:
+            return
         with self._lock:
             for name, kind in list(self._failed.items()):
                 if only in (None, kind):

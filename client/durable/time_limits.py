@@ -127,7 +127,7 @@ class TimeLimits:
         The call is held until the limit expires again. With its own name it would take the number,
         and so the outcome, of a call after the block.
         """
-        if not any(limit.is_overdue() for limit in self.around()):
+        if not (_AROUND.get() and any(limit.is_overdue() for limit in self.around())):
             return ""
         name = f"$surplus-{next(self._surplus)}"
         self.interruptions.cancelled[name] = ""
@@ -154,6 +154,8 @@ class TimeLimits:
 
     async def raise_if_late(self, calls: Sequence[DurableCall], task: Task | None) -> None:
         """Raise `Expired` for the earliest limit that has no timer to stop these calls."""
+        if not _AROUND.get():
+            return
         over = [x for x in self.around() if x.update(calls) and x.applies_by_raising(task)]
         for call in calls if over else ():
             if (stored := self.table.stored.get(call.name)) and stored.status == "pending":
