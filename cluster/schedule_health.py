@@ -23,8 +23,9 @@ from timeball.cluster.state.model.records import (
     Outcome,
     OutcomeKind,
     Recurrence,
+    has_failed,
 )
-from timeball.cluster.state.model.timetables import outcome_of, waits
+from timeball.cluster.state.model.timetables import first_in_line, outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
@@ -85,6 +86,8 @@ class ScheduleJudge:
             obstacle = self._obstacle(overdue.job)
         else:
             obstacle = self._obstacle(job) if lost or unproven else ""
+        if (first := first_in_line(job)) is not None and first.is_paused:
+            obstacle = "A run is paused, and holds up later ones"
         if obstacle:
             return "blocked", obstacle
         if failure:
@@ -109,7 +112,7 @@ class ScheduleJudge:
                         candidates += self._state.executions_of(step)
             for each in candidates:
                 is_due = each.state is ExecutionState.SCHEDULED and not waits(each)
-                if is_due and self._now_ms - each.due_ms >= LATE_MS:
+                if is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS:
                     yield each
 
     def _obstacle(self, job: Job) -> str:
@@ -182,7 +185,7 @@ def _last_success_in_records(job: Job, recurrence: Recurrence) -> int:
 
 def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
     """Describe the failures since the last success; "" if there are none."""
-    dead = [e for e in _newest(job) if e.state is ExecutionState.DEAD]
+    dead = [e for e in _newest(job) if has_failed(e)]
     dead = [each for each in dead if each.finished_ms > succeeded_ms]
     if count := recurrence.failures or len(dead):
         what = "Its last run failed" if count == 1 else f"Its last {count:,} runs failed"
@@ -202,6 +205,8 @@ def _last_ended(run: Execution) -> Attempt | None:
 
 
 def _error_of(run: Execution) -> str:
+    if run.missed_deadline:
+        return ": deadline exceeded"
     attempt = _last_ended(run)
     if attempt is None:
         return ""

@@ -150,6 +150,13 @@ groups:
         annotations:
           summary: "Queue {{ $labels.queue }} has {{ $value }} dead letters."
           description: "These jobs failed permanently. Inspect them with timeball dead list, then replay or purge them."
+      - alert: TimeballDeadlinesExceeded
+        expr: sum by (job, queue) (increase(timeball_queue_executions_total{outcome="deadline_exceeded"}[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs in queue {{ $labels.queue }} were cancelled at their deadline."
+          description: "List them with timeball execution search --state cancelled, and raise the deadline or add workers."
       - alert: TimeballQueuePaused
         expr: max by (job, queue) (timeball_paused_queue) > 0
         for: 1d

@@ -191,6 +191,7 @@ class Client(
             tags: Labels for finding the job with `jobs`.
             expires_at: For a one-time job: no attempt starts at or after this timestamp.
             expires_after_ms: No attempt starts this long after the nominal time, or later.
+            deadline_ms: Cancel a run that has not ended this long after it could first start.
             task: The name of what the job runs. `@task` jobs have it without this argument.
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
             hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
@@ -271,6 +272,7 @@ class Client(
 
 _CHANGES = {
     "jobs": "cancel update_job put_job pause_job resume_job backfill_job",
+    "executions": "pause_execution resume_execution",
     "schedules": "declare_schedules apply_schedules",
     "durable tasks": "send_message end_sleep",
     "workflows": "cancel_workflow retry_workflow",

@@ -13,8 +13,9 @@ from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.api.stored_values import StoreCalls
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
+from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration, Time, duration_ms
-from timeball.client.transport.flow import pausing
+from timeball.client.transport.flow import HttpCall, encode_request, pausing
 
 T = TypeVar("T")
 
@@ -138,6 +139,35 @@ class ExecutionCalls(StoreCalls):
         async for execution in self.executions(job=job_id):
             return execution.execution_id
         raise NotFound(f"the execution of job {job_id} is no longer retained")
+
+    async def pause_execution(
+        self, execution_id: str, *, reason: str = ""
+    ) -> messages.PauseChanged:
+        """Pause a one-time job, or one run of a schedule, until `resume_execution`.
+
+        No further attempt starts. A durable task that is running suspends before its next
+        checkpoint, and any other finishes its attempt. `reason` is shown with the execution.
+        Raises `NotFound`, or `Conflict` for a planned run of a schedule or the run of a workflow.
+        """
+        return await self._set_paused(execution_id, "pause", messages.PauseRequest(reason))
+
+    async def resume_execution(self, execution_id: str) -> messages.PauseChanged:
+        """Let a paused execution go on. Raises `NotFound`."""
+        return await self._set_paused(execution_id, "resume", None)
+
+    async def _set_paused(
+        self, given: str, action: str, request: messages.PauseRequest | None
+    ) -> messages.PauseChanged:
+        execution_id = await self._execution_id(given)
+        body = None if request is None else encode_request(request)
+        while True:
+            path = f"/v1/executions/{segment(execution_id)}/{action}"
+            try:
+                with needing_durable_tasks("pausing an execution"):
+                    return await self._call(HttpCall("POST", path, messages.PauseChanged, body))
+            except NotFound as error:
+                if not (execution_id := error.replaced_by):  # it was rescheduled
+                    raise
 
     async def _execution_id(self, given: str) -> str:
         """Return the id of a one-time job's execution for the job's id; any other as it is."""

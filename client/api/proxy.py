@@ -33,14 +33,18 @@ _METHODS = [
 """The name of each method that may make requests, and whether it is an iterator."""
 
 
+Handover = Literal["", "stopping", "paused"]
+"""Why a durable run should start no further checkpoint: its worker stops, or its job is paused."""
+
+
 class Request(NamedTuple):
     """Call a method of the client, or advance or close an iterator that a call has returned.
 
-    "checkpoint" adds a write to the worker's next batch, and "handing_over" asks whether the worker
-    wants its durable runs to suspend.
+    "checkpoint" adds a write to the worker's next batch, and "handover" asks whether the durable
+    run of a token should suspend.
     """
 
-    action: Literal["call", "next", "close", "checkpoint", "handing_over"]
+    action: Literal["call", "next", "close", "checkpoint", "handover"]
     target: str | int
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = {}
@@ -53,12 +57,12 @@ class ProxyTarget:
         self,
         client: Client,
         write_checkpoint: Callable[[Any], Awaitable[Any]] | None = None,
-        is_handing_over: Callable[[], bool] = lambda: False,
+        handover_of: Callable[[int], Handover] = lambda _: "",
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self.client = client
         self.write_checkpoint = write_checkpoint
-        self.is_handing_over = is_handing_over
+        self.handover_of = handover_of
         self.loop = loop or asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
@@ -90,8 +94,8 @@ class ProxyTarget:
         if action == "checkpoint":
             assert self.write_checkpoint is not None
             return await self.write_checkpoint(*args)
-        if action == "handing_over":
-            return self.is_handing_over()
+        if action == "handover":
+            return self.handover_of(*args)
         if isinstance(target, int):
             if action == "close":
                 items = self._iterators.pop(target)

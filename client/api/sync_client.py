@@ -241,6 +241,8 @@ class SyncClient:
     write_checkpoints = blocking(Client.write_checkpoints)
     suspend = blocking(Client.suspend)
 
+    pause_execution = blocking(Client.pause_execution)
+    resume_execution = blocking(Client.resume_execution)
     send_message = blocking(Client.send_message)
     end_sleep = blocking(Client.end_sleep)
     checkpoints = iterating(Client.checkpoints)

@@ -143,7 +143,8 @@ class TimetableCalls(JobCalls):
         """Stop creating occurrences of a recurring job until it is resumed.
 
         Executions that are already due, leased or waiting for a retry continue. `reason` is shown
-        with the job. Raises `NotFound`, or `Conflict` if the job has ended or is not recurring.
+        with the job. A one-time job is paused as by `pause_execution`. Raises `NotFound`, or
+        `Conflict` if the job has ended.
         """
         return await self._change(
             "POST", f"{job_segment(job_id)}/pause", messages.PauseRequest(reason)
@@ -152,11 +153,10 @@ class TimetableCalls(JobCalls):
     async def resume_job(
         self, job_id: str, *, missed: messages.MissedInPause = "skip"
     ) -> messages.JobChanged:
-        """Resume a recurring job that was paused, or parked after an error.
+        """Resume a job that was paused, or parked after an error.
 
         `missed` is "skip" to drop the occurrences within the pause, or "catch_up" to apply the
-        schedule's catch-up policy. Raises `NotFound`, or `Conflict` if the job has ended or is not
-        recurring.
+        schedule's catch-up policy. Raises `NotFound`, or `Conflict` if the job has ended.
         """
         request = messages.ResumeRequest(missed)
         return await self._change("POST", f"{job_segment(job_id)}/resume", request)

@@ -50,6 +50,7 @@ class ChildFailed(StoredFailure):
         execution_id: The child's execution, which has the traceback.
         state: "dead", "cancelled" or "skipped".
         error_type: The class name of the child's last exception; empty if it raised none.
+            "DeadlineExceeded" if it was cancelled at its deadline.
         message: That exception's message.
     """
 

@@ -331,11 +331,17 @@ class Performer:
         else:
             deadlines = self.limits.deadlines_to_wait_for(task)
             await self._waits.until_settled([*calls, *deadlines], blocking)
+        while self._should_hand_over(call, blocking):  # it was paused while it waited
+            self._waits.add_in_flight(1)
+            try:
+                await self._waits.hand_over(call.name, blocking)
+            finally:
+                self._waits.add_in_flight(-1)
 
     async def _store(self, call: DurableCall, blocking: bool) -> None:
         """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
         fields = self._table.take_unstored(call) if call.kind == "value" else None
-        while fields is None and call.kind == "value" and self._should_hand_over(blocking):
+        while fields is None and self._should_hand_over(call, blocking):
             await self._waits.hand_over(call.name, blocking)
         try:
             fields = fields or await self._create(call, blocking)
@@ -350,11 +356,16 @@ class Performer:
         if stored is None and call.kind != "call":
             await self._waits.leave(call.name, blocking)
 
-    def _should_hand_over(self, blocking: bool) -> bool:
-        """A handover must not discard all work so far, an error or an open transaction."""
-        if not (self._table.stored and self.errors.can_resume):
+    def _should_hand_over(self, call: DurableCall, blocking: bool) -> bool:
+        """A handover must not discard an error or an open transaction.
+
+        A pause stops every call. Otherwise only functions wait, and not before any work is stored.
+        """
+        if not self.errors.can_resume or isinstance(call, DeadlineCall):
             return False
-        if not (self._table.is_short or self._writer.is_handing_over()):
+        table, handover = self._table, self._writer.handover_of(self._context.token)
+        is_asked = call.kind == "value" and table.stored and (table.is_short or handover)
+        if not (is_asked or table.is_paused or handover == "paused"):
             return False
         return sys.exception() is None and not (blocking and django_transactions())
 

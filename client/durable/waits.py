@@ -7,8 +7,9 @@ A short async sleep may instead stay in the worker, which times it. A call that 
 interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
 An outcome also parks until it has its turn; see `turns`.
 
-In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
-starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
+In a stopping worker, a paused execution or a queue that is short of room, a checkpoint waits
+likewise instead of starting (a *handover*). The run then suspends as soon as no call is in flight,
+and is due again.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
-from timeball.client.api.proxy import ProxyTarget, Request
+from timeball.client.api.proxy import Handover, ProxyTarget, Request
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
@@ -30,8 +30,8 @@ class Writer(NamedTuple):
     """For a plain task that an async test runs in its own thread."""
     may_stay: Callable[[ExecutionContext], bool] = lambda _: False
     """Whether an execution may keep its slot during a short sleep."""
-    is_handing_over: Callable[[], bool] = lambda: False
-    """Whether the worker is stopping, so that its runs should start no further checkpoint."""
+    handover_of: Callable[[int], Handover] = lambda _: ""
+    """Takes the token of a lease."""
     clock: Callable[[], float] = time.monotonic
     unstored: OrderedDict[str, Any] | None = None
     """The values for which the cluster had no room, by checkpoint key, until their runs resume."""
@@ -74,7 +74,7 @@ def writer_of(target: ProxyTarget) -> Writer:
     return Writer(
         write,
         blocking,
-        is_handing_over=target.is_handing_over,
+        handover_of=target.handover_of,
         unstored=OrderedDict(),
         background=start,
         can_watch=True,
@@ -84,13 +84,12 @@ def writer_of(target: ProxyTarget) -> Writer:
 def writer_over(perform: Callable[[Request], Any]) -> Writer:
     """Return the writer for a handler in a process, which uses the pipe to its worker."""
     write = partial(_write_through, perform)
-    ask = partial(perform, Request("handing_over", ""))
     awaited = partial(asyncio.to_thread, write)
     background = partial(_sender.get().submit, write)
     return Writer(
         awaited,
         write,
-        is_handing_over=ask,
+        handover_of=lambda token: perform(Request("handover", "", (token,))),
         unstored=_UNSTORED_IN_PROCESS,
         background=background,
         can_watch=True,

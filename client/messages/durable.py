@@ -190,7 +190,7 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     checkpoint: Checkpoint | None = None
     problem: Problem | None = None
     suspend: bool = False
-    """Suspend instead of computing a further value: room is short, or a clean-up is to follow."""
+    """Suspend instead of computing a further value: room is short, or it is cancelled or paused."""
     renewed: bool = False
     """The execution has made progress, so this attempt now counts as its first."""
     cancel_requested: bool = False
@@ -201,6 +201,8 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     """For a `watch`: those of its names that are no longer pending."""
     idle: bool = False
     """For a `watch`: the lease has no place in the concurrency limits, so its task must wait."""
+    paused: bool = False
+    """The execution is paused, so suspend instead of creating a checkpoint of any kind."""
 
 
 class CheckpointResults(Answer, frozen=True):

@@ -14,14 +14,16 @@ from timeball.client.messages.base import (
     EndedStateName,
     ExecutionStateName,
 )
+from timeball.client.messages.jobs import Paused
 
-UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended"]
+UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
 """A state to search for. "finished" and "unfinished" each stand for the four that follow them.
 
-"suspended" selects those of the `scheduled` executions that have `waiting_for`.
+"suspended" selects those of the `scheduled` executions that have `waiting_for`, and "paused" those
+that have `paused`.
 """
-ExecutionFilterState = Literal[ExecutionStateName, "suspended"]
+ExecutionFilterState = Literal[ExecutionStateName, "suspended", "paused"]
 """A state to list executions by."""
 OutcomeName = Literal[
     "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
@@ -140,6 +142,17 @@ class ExecutionView(Answer, frozen=True):
     """Set while it is cancelled but may still clean up: the deadline for that."""
     streams: dict[str, int] | None = None
     """The number of items in each of its streams, if it has any."""
+    deadline_at: str | None = None
+    """Until it is cancelled or ends: when its deadline cancels it, as `deadline_exceeded`."""
+    paused: Paused | None = None
+    """Set while it is paused. An attempt that has begun may still be running."""
+
+    @property
+    def shown_state(self) -> ExecutionFilterState:
+        """The `state`, or more precisely "paused" or "suspended"."""
+        if self.paused and (self.waiting_for or self.state in ("scheduled", "retry")):
+            return "paused"
+        return "suspended" if self.waiting_for else self.state
 
     @property
     def progress(self) -> Any:

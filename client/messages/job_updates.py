@@ -91,7 +91,7 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
 
 
 class PauseRequest(Request, frozen=True):
-    """A request to pause a recurring job. `reason` is shown to anyone who reads the job."""
+    """A request to pause a job or an execution. `reason` is shown to anyone who reads it."""
 
     reason: Annotated[str, Meta(max_length=500)] = ""
 
@@ -104,6 +104,13 @@ class ResumeRequest(Request, frozen=True):
     """
 
     missed: MissedInPause = "skip"
+
+
+class PauseChanged(Answer, frozen=True):
+    """The result of pausing or resuming an execution. "finished" includes one that is cancelled."""
+
+    execution_id: str
+    status: Literal["changed", "unchanged", "finished"]
 
 
 class TriggerRequest(Request, frozen=True):

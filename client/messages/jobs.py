@@ -183,7 +183,7 @@ class JobsCreated(Answer, frozen=True):
 
 
 class Paused(Answer, frozen=True):
-    """When and why a recurring job was paused."""
+    """When and why a recurring job or an execution was paused."""
 
     since_at: str
     reason: str
@@ -260,6 +260,7 @@ class JobView(Answer, frozen=True):
     """How many of the scheduled executions are suspended."""
     cleanup_timeout_ms: int | None = None
     hold_key: bool | None = None
+    deadline_ms: int | None = None
     limits: tuple[LimitUse, ...] = ()
 
 

@@ -37,6 +37,9 @@ class JobOptions(Request, frozen=True, kw_only=True):
     it only if they have that one. It defaults to the name in a payload `{"task": …, "args": …}`.
     An attempt starts only when all of the job's `limits` allow it.
 
+    An execution that has not ended `deadline_ms` after it could first run is cancelled, whatever
+    it is doing. A replay starts that time again.
+
     Two settings are for durable tasks. After a cancellation, one with `cleanup_timeout_ms` resumes
     for at most that long, to clean up. One with `hold_key` keeps its `concurrency_key` while it
     waits, and lends it to its children.
@@ -49,6 +52,7 @@ class JobOptions(Request, frozen=True, kw_only=True):
     task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
     cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     hold_key: bool | None = None
+    deadline_ms: ExpiresAfter | None = None
     limits: LimitUses = ()
 
 
@@ -62,4 +66,5 @@ class JobOptionKeywords(TypedDict, total=False):
     task: str
     cleanup_timeout_ms: Duration | None
     hold_key: bool | None
+    deadline_ms: Duration | None
     limits: Sequence[Any]

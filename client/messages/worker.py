@@ -298,6 +298,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     responds to a `buffered` heartbeat: another worker is waiting for this execution, so release it.
     `reports_timeout` confirms that field of the heartbeat. `cleans_up` comes with `extended` if the
     job is cancelled and a clean-up will follow: store the running checkpoints, and then suspend.
+    `paused` means that a durable task should suspend before its next checkpoint.
     """
 
     execution_id: str
@@ -307,6 +308,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     wanted: bool = False
     reports_timeout: bool = False
     cleans_up: bool = False
+    paused: bool = False
 
 
 class HeartbeatAnswers(Answer, frozen=True):

@@ -139,7 +139,12 @@ def _without_headers(payload: object) -> object:
 
 def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     options = {name: value for name, value in given.items() if value is not None}
-    for name in options.keys() & {"timeout_ms", "expires_after_ms", "cleanup_timeout_ms"}:
+    for name in options.keys() & {
+        "timeout_ms",
+        "expires_after_ms",
+        "cleanup_timeout_ms",
+        "deadline_ms",
+    }:
         options[name] = duration_ms(options[name], name)
     for name in options.keys() & {"tags", "requires"}:
         options[name] = tuple(sorted(options[name]))  # a set's order differs between processes

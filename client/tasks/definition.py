@@ -563,7 +563,8 @@ def task(
         sensitive: The names of arguments to mask in lists, searches, logs, errors and exports.
             They are still stored as they are.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
-            `timeout`, `expires_after` and `cleanup_timeout` take a timedelta for the `…_ms` ones.
+            `timeout`, `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for
+            the `…_ms` ones.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 
     Raises:

@@ -30,6 +30,7 @@ class JobDurations(TypedDict, total=False):
     timeout: timedelta | None
     expires_after: timedelta | None
     cleanup_timeout: timedelta | None
+    deadline: timedelta | None
 
 
 class TaskOptions(JobDurations, CreateKeywords, total=False):

@@ -6,7 +6,17 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, SupportsIndex, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    Self,
+    SupportsIndex,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from msgspec.structs import astuple
 
@@ -31,6 +41,7 @@ from timeball.client.messages import (
     ExecutionView,
     JobCreated,
     MessageSent,
+    PauseChanged,
     ResultTypes,
     clip,
 )
@@ -45,8 +56,9 @@ T_co = TypeVar("T_co", covariant=True)
 J = TypeVar("J", bound=JobCreated)
 
 JobState = Literal[
-    "scheduled", "running", "retry", "suspended", "succeeded", "dead", "cancelled", "skipped"
-]
+    "scheduled", "running", "retry", "suspended", "paused",
+    "succeeded", "dead", "cancelled", "skipped",
+]  # fmt: skip
 
 Decode = Callable[[Any, ResultTypes | None], Any]
 """Converts a stored result to the task's return type."""
@@ -56,6 +68,7 @@ class TaskFailed(Exception):
     """A task ended without a result: it is dead, or was cancelled or skipped.
 
     The exception's text includes the traceback from the worker.
+    If the job has missed its deadline, `execution.reason` is "deadline_exceeded".
 
     Attributes:
         execution: The execution, with its `state`, `reason` and `attempts`.
@@ -89,7 +102,7 @@ def _last_failure(execution: ExecutionView) -> AttemptView | None:
 def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
     """Return an execution's decoded result. Raises `TaskFailed`, or TimeoutError if unfinished."""
     if execution.state not in ENDED:
-        state = "suspended" if execution.waiting_for else execution.state
+        state = execution.shown_state
         last = _last_failure(execution)
         cause = f"; its last error was {last.error_type}: {last.message}" if last else ""
         raise TimeoutError(
@@ -168,7 +181,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             return "dead"
         if execution.state == "leased":  # a short task ends before it is marked as running
             return "running"
-        return "suspended" if execution.waiting_for else execution.state
+        return cast("JobState", execution.shown_state)
 
     async def _progress(self) -> Any:
         try:
@@ -192,6 +205,11 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             if await self._state() not in ENDED:
                 raise
             return False
+
+    async def _set_paused(self, method: str, **options: Any) -> bool:
+        client, execution_id = await self._locate()
+        changed: PauseChanged = await invoke(client, method, execution_id, **options)
+        return changed.status != "finished"
 
     async def _locate(self) -> tuple[Any, str]:
         """Return a client that reads streams, and the execution. An outbox's row must be sent."""
@@ -300,6 +318,20 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         """
         return run_sync(self._cancel(force))
 
+    def pause(self, *, reason: str = "") -> bool:
+        """Hold the job until `resume`. Return False if it has ended or is cancelled.
+
+        A running durable task stops before its next checkpoint. Any other finishes its attempt.
+
+        Args:
+            reason: A note that the command line and the web UI show.
+        """
+        return run_sync(self._set_paused("pause_execution", reason=reason))
+
+    def resume(self) -> bool:
+        """Let a paused job go on. Return False if it has ended or is cancelled."""
+        return run_sync(self._set_paused("resume_execution"))
+
     def send_message(
         self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
     ) -> MessageSent:
@@ -370,6 +402,14 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncTaskJob.cancel`."""
         return await self._cancel(force)
+
+    async def pause(self, *, reason: str = "") -> bool:
+        """Like `SyncTaskJob.pause`."""
+        return await self._set_paused("pause_execution", reason=reason)
+
+    async def resume(self) -> bool:
+        """Like `SyncTaskJob.resume`."""
+        return await self._set_paused("resume_execution")
 
     async def send_message(
         self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None

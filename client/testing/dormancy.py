@@ -95,7 +95,7 @@ class Dormancy:
         now_ms, unfinished = self._time.now_ms, self._node.scheduled()
         if any(each.state is not ExecutionState.SCHEDULED for each in unfinished):
             return
-        due_ms = min((each.due_ms for each in unfinished), default=MAX_INSTANT_MS)
+        due_ms = min([self._node.next_deadline_ms(), *(each.due_ms for each in unfinished)])
         hold_ms = min(due_ms, at_most_until_ms) - now_ms
         if hold_ms < _MIN_HOLD_MS:
             return

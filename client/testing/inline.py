@@ -230,7 +230,7 @@ class RecordingCluster:
             now_ms = node.cluster.now_ms
             if now_ms >= by_ms:
                 raise NotIdle(describe_unfinished(left, now_ms, within))
-            first_ms = min(each.due_ms for each in left)
+            first_ms = min(node.step(node.next_deadline_ms()), *(each.due_ms for each in left))
             if first_ms <= now_ms:  # perhaps a rate limit holds it back: wait ever longer
                 first_ms = now_ms + max(now_ms - first_ms, 100)
             await worker.run_until(min(first_ms, by_ms), blocking)

@@ -152,10 +152,14 @@ class InlineNode:
         return None
 
     async def next_due_ms(self) -> int | None:
-        """Return when a job that could run is due next, including recurring ones."""
-        waiting = self._runnable(self._node.scheduled())
-        now_ms = self.cluster.now_ms
-        return next((e.due_ms for e in waiting if now_ms < e.due_ms < MAX_INSTANT_MS), None)
+        """Return when a job that could run is due next, also a recurring one, or a deadline."""
+        times = [e.due_ms for e in self._runnable(self._node.scheduled())]
+        times.append(await self.next_deadline_ms())
+        return min((ms for ms in times if self.cluster.now_ms < ms < MAX_INSTANT_MS), default=None)
+
+    async def next_deadline_ms(self) -> int:
+        """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""
+        return self._node.next_deadline_ms()
 
     async def unfinished(self) -> list[Execution]:
         """Return the executions that wait, except for future occurrences of recurring jobs."""

@@ -148,11 +148,12 @@ class InlineWorker:
                 due_ms = node.step(node.next_due_ms())
                 now_ms, left = node.cluster.now_ms, node.step(node.unfinished())
                 waits = any(now_ms < each.due_ms < MAX_INSTANT_MS for each in left)
+                waits |= node.step(node.next_deadline_ms()) < MAX_INSTANT_MS
                 if wait_s == _MAX_WAIT_S and not waits and (due_ms or by_ms) >= by_ms:
                     raise TimeStood(
                         "the test waits for a job that cannot run: check that its task is "
-                        "imported or listed in `tasks=`, that its queue is not paused, and that "
-                        "it does not wait for a message"
+                        "imported or listed in `tasks=`, that neither it nor its queue is paused, "
+                        "and that it does not wait for a message"
                     )
                 node.step(node.move_to(min(due_ms or by_ms, by_ms)))
 

@@ -287,6 +287,7 @@ class LeaseKeeper:
             self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
+        lease.is_paused = response.paused
         if response.verdict == "cancel_requested" or response.cleans_up:
             self.cancel_token(lease.delivery.token, response.cleans_up)
         elif response.wanted:

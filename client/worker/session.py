@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from timeball.client.api.client import Client
-from timeball.client.api.proxy import ProxyTarget, client_proxy
+from timeball.client.api.proxy import Handover, ProxyTarget, client_proxy
 from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.client.durable.branches import observe_handlers
 from timeball.client.durable.run import DurableRun
@@ -89,7 +89,7 @@ class Session:
         transfers = Transfers(client, keeper, self._store)
         write = partial(transfers.write_checkpoint, self._checkpoints.write)
         idle = IdleLeases(keeper, transfers.slots, write)
-        target = ProxyTarget(client, idle.write, self._is_handing_over)
+        target = ProxyTarget(client, idle.write, self._handover_of)
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
             task_of=self._task_of,
@@ -178,6 +178,11 @@ class Session:
     def _task_of(self, context: ExecutionContext) -> asyncio.Task[None] | None:
         lease = self._keeper.leases.get(context.token)
         return None if lease is None or context in HANDLER_THREADS else lease.task
+
+    def _handover_of(self, token: int) -> Handover:
+        if (lease := self._keeper.leases.get(token)) is not None and lease.is_paused:
+            return "paused"
+        return "stopping" if self._is_handing_over() else ""
 
     def _is_handing_over(self) -> bool:
         return self.stopping and self._keeper.now_ms() >= self._hand_over_ms

@@ -25,6 +25,7 @@ from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.durable import DEADLINE_ERROR
 from timeball.cluster.state.schema.notifications import Example, Incident, NotificationRule
 from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.wire.timestamps import render_timestamp
@@ -41,6 +42,7 @@ _WORDS = {
     notifications.QUEUE_STUCK: ("queue is stuck", "queues are stuck"),
     notifications.CLUSTER_NEAR_LIMIT: ("cluster warning", "cluster warnings"),
 }
+_OVERDUE_WORDS = ("job missed its deadline", "jobs missed their deadlines")
 _ALL_CLEAR = {
     notifications.JOB_DIED: "no job has died for {quiet}, after {total:,} in all",
     notifications.WORKFLOW_FAILED: "no workflow has failed for {quiet}, after {total:,} in all",
@@ -66,6 +68,8 @@ def has_sensitive(payload: bytes) -> bool:
 def latest_error(execution: Execution) -> tuple[str, str]:
     """Return the message, and the end of the output, of the latest attempt that has ended."""
     attempt = next((each for each in reversed(execution.attempts) if each.finished_ms), None)
+    if execution.missed_deadline:
+        return "it was cancelled, because it did not finish by its deadline", ""
     if attempt is None:
         return "", ""
     if has_sensitive(payload_of(execution)):
@@ -81,6 +85,10 @@ def _arguments(execution: Execution) -> str:
     args = arguments_of(payload) if execution.job.options.task == _COMMAND_TASK else None
     command = args.get("command") if isinstance(args, dict) else None
     return _shortened(command) if isinstance(command, str) else summarize(payload)
+
+
+def _missed_deadlines(examples: Sequence[NotificationExample]) -> bool:
+    return {each.error_type for each in examples} == {DEADLINE_ERROR}
 
 
 def _shortened(text: str) -> str:
@@ -107,7 +115,10 @@ class Composer:
             for field in ("queue", "task"):
                 if len(values := {getattr(each, field) for each in examples}) == 1 and all(values):
                     query[field] = values.pop()
-        url = self._url(_SECTIONS[self._kind]) + (f"?{urlencode(query)}" if query else "")
+        section = _SECTIONS[self._kind]
+        if _missed_deadlines(examples):  # those are no dead letters
+            section, query["state"] = "executions", "cancelled"
+        url = self._url(section) + (f"?{urlencode(query)}" if query else "")
         return self._payload("firing", title, incident, rule.count, examples, url=url)
 
     def subjects(
@@ -137,7 +148,8 @@ class Composer:
         names = list(dict.fromkeys(each.name for each in examples))
         is_partial = len(names) > 3 or sum(each.count for each in examples) < count
         listed = f": {', '.join(names[:3])}{', …' * is_partial}" if names else ""
-        return f"{count:,} {more}{_WORDS[self._kind][count != 1]}{listed}"
+        words = _OVERDUE_WORDS if _missed_deadlines(examples) else _WORDS[self._kind]
+        return f"{count:,} {more}{words[count != 1]}{listed}"
 
     def _death(self, example: Example) -> NotificationExample:
         execution_id = encode_execution_id(str(example.id), example.nominal_ms)

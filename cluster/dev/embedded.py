@@ -145,6 +145,10 @@ class EmbeddedNode(Node):
         """Return all unfinished executions, including a recurring job's planned occurrences."""
         return self._left(lambda _: True)
 
+    def next_deadline_ms(self) -> int:
+        """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""
+        return self.group.state.deadlines.by_time.first() or MAX_INSTANT_MS
+
     def suspended(self) -> int:
         """Return how many executions are suspended."""
         return self.group.state.durable.suspended
@@ -160,7 +164,9 @@ class EmbeddedNode(Node):
         self.group.consensus.add_observer(_ChangeObserver(report))
 
     def _left(self, counts: Callable[[Execution], bool]) -> list[Execution]:
+        """A paused execution is not left to do, unless it is still running."""
         buckets = self.group.state.pending.upto(MAX_INSTANT_MS)
         scheduled = [each for _, bucket in buckets for each in bucket if counts(each)]
+        scheduled = [each for each in scheduled if not each.is_paused]
         leased = self.group.state.leased.values()  # a scheduled workflow counts through its steps
         return [*(each for each in leased if each.job.options.workflow is None), *scheduled]

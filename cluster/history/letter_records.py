@@ -39,6 +39,7 @@ _MAX_WARNINGS: Final = 10
 _NOT_RESUMED: Final = (
     durable.CHILD_CANCELLED,
     durable.CHILD_EXPIRED,
+    durable.DEADLINE_ERROR,
     durable.CHILD_RESULT_TOO_LARGE,
 )
 

@@ -19,8 +19,8 @@ from itertools import islice
 from timeball.cluster.monitoring.families import BatchHistogram
 from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
 from timeball.cluster.state.model.counts import QueueCounts
-from timeball.cluster.state.model.events import EventKind, TaskTransitions, Transitions
-from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.model.events import OVERDUE, EventKind, TaskTransitions, Transitions
+from timeball.cluster.state.model.records import DEADLINE_EXCEEDED, ExecutionState
 
 DURATION_BUCKETS_S = (0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 LAG_BUCKETS_S = (0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 3600.0)
@@ -32,6 +32,11 @@ _FINAL_STATES = (
     ExecutionState.CANCELLED,
     ExecutionState.SKIPPED,
 )
+_OUTCOMES = {
+    "attempts_total": {int(kind): kind.name.lower() for kind in _ATTEMPT_OUTCOMES},
+    "executions_total": {int(state): state.name.lower() for state in _FINAL_STATES}
+    | {OVERDUE: DEADLINE_EXCEEDED},
+}
 _REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
 """Only these have a duration: that of an expired or released attempt is not the handler's."""
 
@@ -89,8 +94,8 @@ class Series:
             if kind != EventKind.WITHDRAWN:  # planned, and then replaced by a pause or an update
                 counts[kind if family == _ATTEMPTS else state] += count
         name = f"{self._prefix}_{family}"
-        for outcome in _ATTEMPT_OUTCOMES if family == _ATTEMPTS else _FINAL_STATES:
-            yield f'{name}{{outcome="{outcome.name.lower()}",{self._label}}} {counts[outcome]}\n'
+        for number, outcome in _OUTCOMES[family].items():
+            yield f'{name}{{outcome="{outcome}",{self._label}}} {counts[number]}\n'
 
 
 class QueueActivity:

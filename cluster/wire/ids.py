@@ -35,7 +35,7 @@ _ROW_ID: Final = (
 
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
     state.name.lower(): state for state in ExecutionState
-} | {"retry": ExecutionState.SCHEDULED, "suspended": ExecutionState.SCHEDULED}
+} | dict.fromkeys(("retry", "suspended", "paused"), ExecutionState.SCHEDULED)
 
 
 def api_names(members: Iterable[T], literal: Any) -> dict[T, Any]:
@@ -128,4 +128,6 @@ def execution_state(execution: Execution) -> messages.ExecutionStateName:
 
 def has_state(execution: Execution, name: str) -> bool:
     """Return whether an execution matches a filter for a key of `EXECUTION_STATES`."""
+    if name == "paused":
+        return execution.is_paused and execution.state is ExecutionState.SCHEDULED
     return execution.suspended if name == "suspended" else execution_state(execution) == name

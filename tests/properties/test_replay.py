@@ -121,7 +121,8 @@ class InterruptedWorld(World):
         self._stored |= self._enqueued  # by the suspension
         create = run.worker_access.durable
         writer = create.args[0]._replace(
-            is_handing_over=self._hands_over, may_stay=lambda _: not self.strikes("handover")
+            handover_of=lambda _: "stopping" if self._hands_over() else "",
+            may_stay=lambda _: not self.strikes("handover"),
         )
         run.worker_access = run.worker_access._replace(durable=partial(create.func, writer))
 

@@ -9,7 +9,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.commands import checkpoints
+from timeball.client.cli.commands import checkpoints, pauses
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, limit_option, with_reading_client
 from timeball.client.cli.execution_views import (
@@ -38,6 +38,8 @@ execution.add_command(search)
 execution.add_command(export)
 execution.add_command(checkpoints.send)
 execution.add_command(checkpoints.end_sleep)
+execution.add_command(pauses.pause)
+execution.add_command(pauses.resume)
 execution.add_command(checkpoints.stream)
 
 
@@ -134,6 +136,8 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         *describe_payload(payload),
         ("state", _state(view)),
         ("waiting for", describe_waits(view.waiting_for)),
+        ("paused since", view.paused and view.paused.since_at),
+        ("pause reason", view.paused and view.paused.reason),
         ("called by", view.parent_id),
         ("cleans up until", view.cleanup_until_at),
         ("progress", running_progress(view)),
@@ -142,6 +146,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         ("nominal", view.nominal_at),
         ("due", _due_at(view)),
         ("expires", view.expires_at),
+        ("deadline", view.deadline_at),
         ("finished", view.finished_at),
         ("attempts", _describe_attempts(view)),
         ("result", None if view.result is None else output.abridged(view.result)),
@@ -188,7 +193,9 @@ def _due_at(view: ExecutionView) -> str | None:
 def _state(view: ExecutionView) -> str:
     if view.cancel_requested and view.finished_at is None:
         return f"{view.state} (cancel requested)"
-    state = "suspended" if view.waiting_for else view.state
+    state = view.shown_state
+    if view.paused:
+        return state if state == "paused" else f"{state} (pause requested)"
     return f"{state} (due)" if view.due else state
 
 

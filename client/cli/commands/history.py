@@ -105,7 +105,7 @@ def _found_table(one: FoundExecution) -> output.Row:
         "queue": one.queue,
         "task": one.task or one.job_name,
         "arguments": one.summary,
-        "state": "suspended" if one.waiting_for else one.state,
+        "state": one.shown_state,
         "finished": one.finished_at,
         "attempts": f"{attempts_begun(one)}/{one.max_attempts}",
         "worker": one.attempts[-1].worker if one.attempts else None,

@@ -34,7 +34,10 @@ from timeball.client.older_servers import runs_so_far
 @with_client
 @with_job_id
 def pause(cli: CliContext, job_id: str, reason: str) -> None:
-    """Stop scheduling new runs of a recurring job. Runs that are due or running continue."""
+    """Pause a one-time job, or stop scheduling new runs of a recurring job.
+
+    Runs of a recurring job that are due or running continue: `execution pause` pauses one.
+    """
     cli.run(lambda client: client.pause_job(job_id, reason=reason), format_change)
 
 
@@ -48,7 +51,7 @@ def pause(cli: CliContext, job_id: str, reason: str) -> None:
 @with_client
 @with_job_id
 def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
-    """Resume a recurring job that is paused, or parked after an error."""
+    """Resume a job that is paused, or parked after an error."""
     cli.run(lambda client: client.resume_job(job_id, missed=missed), format_change)
 
 

@@ -225,7 +225,7 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
 
 
 def _state(step: StepView) -> str:
-    return "suspended" if step.reason == "suspended" else step.state
+    return step.reason if step.reason in ("suspended", "paused") else step.state
 
 
 def _detail(step: StepView) -> str:

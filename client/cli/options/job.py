@@ -23,6 +23,9 @@ _OPTIONS = (
     duration_option(
         "--expires-after", "Skip any run that has not started this long after its scheduled time."
     ),
+    duration_option(
+        "--deadline", "Cancel any run that has not ended this long after it could first start."
+    ),
 )
 job_options = option_group("options", _OPTIONS)
 """Adds the requirement, tag and expiry options. Those given are passed as `options`."""
@@ -37,6 +40,7 @@ def describe_job_options(view: JobView) -> list[tuple[str, object]]:
         ("tags", list(view.tags)),
         ("expires at", view.expires_at),
         ("expires after", None if after_ms is None else format_duration(after_ms)),
+        ("deadline", view.deadline_ms and format_duration(view.deadline_ms)),
     ]
 
 

@@ -40,7 +40,7 @@ QUALIFIERS = {"args": "task", "user": "command", "env": "command", "stdin": "com
 DEFAULTS = (*JOB, *RECURRING, "retry", "exclude", "time_zone", "user", "env")
 SCHEDULE = (*DEFAULTS, *WHEN, *WHAT, "stdin", "anchor", "owner", "steps")
 STEP = (*JOB, *WHAT, "retry", "user", "env", "stdin", "after", "when", "delay")
-OF_RUN = ("queue", "tags", "expires_after")
+OF_RUN = ("queue", "tags", "expires_after", "deadline")
 """The job options that apply to a schedule with steps. Its others are defaults for the steps."""
 TOP_LEVEL = ("owner", "defaults", "schedules")
 

@@ -337,13 +337,15 @@ def _render_write(
     result = messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )
-    return _with_cancellation(result, call.services.state.leased.get(item.token))
+    return _with_interruption(result, call.services.state.leased.get(item.token))
 
 
-def _with_cancellation(
+def _with_interruption(
     result: messages.CheckpointResult, execution: Execution | None
 ) -> messages.CheckpointResult:
     """A heartbeat would tell the worker only after its next step has begun."""
+    if execution is not None and execution.is_paused:
+        return replace(result, suspend=True, paused=True)
     if execution is None or not execution.cancel_requested or execution.cleans_up:
         return result
     cleans_up = execution.table is not None and execution.table.cleanup is not None

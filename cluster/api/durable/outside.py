@@ -33,8 +33,9 @@ from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.lookups import find_execution, not_found, required
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes, message_bytes
-from timeball.cluster.state.model.records import Execution, Origin, origin_of
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.durable import WriteStatus
@@ -82,7 +83,7 @@ async def send_message(call: ApiCall) -> messages.MessageSent:
     job, execution_id = execution.job, _id_of(execution)
     if job.options.workflow is not None:
         raise Conflict(f"execution {execution_id} runs a workflow: send to one of its steps")
-    if _is_planned(execution, services.now_ms()):
+    if is_planned(execution, services.now_ms()):
         raise Conflict(
             f"execution {execution_id} is not due yet, and a change of its schedule would remove it"
             " with its messages: send when it is due"
@@ -115,16 +116,6 @@ def _sent(
         message_id=message_id,
         duplicate=duplicate,
         applied_index=call.services.applied_index,
-    )
-
-
-def _is_planned(execution: Execution, now_ms: int) -> bool:
-    """Whether it is an occurrence that a pause or an update of its job would withdraw."""
-    is_ahead = execution.state not in TERMINAL and not execution.token and execution.due_ms > now_ms
-    return (
-        is_ahead
-        and execution.job.recurrence is not None
-        and origin_of(execution) is Origin.TIMETABLE
     )
 
 

@@ -61,7 +61,7 @@ _EXPLANATIONS: Final = {
     ),
 }
 
-_WAITING: Final = ("unfinished", "scheduled", "retry", "suspended")
+_WAITING: Final = ("unfinished", "scheduled", "retry", "suspended", "paused")
 _STATES: Final = {
     bulk.CANCEL: get_args(messages.UnfinishedFilterState),
     bulk.EMPTY: ("unfinished",),

@@ -21,7 +21,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
+from timeball.cluster.api.errors import change_error, no_room, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.edited_payloads import with_references
 from timeball.cluster.api.parsing.job_changes import (
@@ -61,6 +61,7 @@ from timeball.cluster.history.lookups import find_job, with_archived
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
@@ -281,7 +282,7 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
 
 @endpoints.post(
     "/v1/jobs/{job_id}/pause",
-    summary="Pause a recurring job",
+    summary="Pause a job",
     permission=permissions.SUBMIT,
     tag="timetables",
     idempotent=True,
@@ -294,12 +295,12 @@ async def pause_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
     operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
-    return _render_change(call, await Write(call, Changed).propose(operation), body)
+    return await _pause_or_resume_job(call, operation, body.reason)
 
 
 @endpoints.post(
     "/v1/jobs/{job_id}/resume",
-    summary="Resume a paused or parked recurring job",
+    summary="Resume a paused or parked job",
     permission=permissions.SUBMIT,
     tag="timetables",
     idempotent=True,
@@ -314,7 +315,76 @@ async def resume_job(call: ApiCall) -> HandlerResult:
     operation = operations.ResumeJob(
         call.accessible_id(parse_job_id(call.request)), body.missed == "catch_up"
     )
-    return _render_change(call, await Write(call, Changed).propose(operation), body)
+    return await _pause_or_resume_job(call, operation)
+
+
+async def _pause_or_resume_job(
+    call: ApiCall, operation: operations.PauseJob | operations.ResumeJob, reason: str = ""
+) -> HandlerResult:
+    """Change the timetable of a recurring job, or the execution of a one-time job."""
+    job, write = call.job(operation.job), Write(call, Changed)
+    if job is None or job.recurrence is not None:
+        return _render_change(call, await write.propose(operation), call.body())
+    call.services.require_level(feature_levels.PAUSED_EXECUTIONS, "pausing a one-time job")
+    paused = isinstance(operation, operations.PauseJob)
+    changed = await write.propose(operations.SetPaused(job.id, job.planned_ms, paused, reason))
+    return _render_change(call, changed, call.body())
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/pause",
+    summary="Pause an execution",
+    permission=permissions.SUBMIT,
+    tag="executions",
+    idempotent=True,
+    body=messages.PauseRequest,
+    body_required=False,
+    replies={200: Reply(messages.PauseChanged, "No further attempt starts, or it has ended.")},
+    problems=(Conflict,),
+)
+async def pause_execution(call: ApiCall) -> messages.PauseChanged:
+    return await _set_paused(call, True, call.body().reason)
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/resume",
+    summary="Resume a paused execution",
+    permission=permissions.SUBMIT,
+    tag="executions",
+    idempotent=True,
+    replies={200: Reply(messages.PauseChanged, "The execution is not paused.")},
+    problems=(Conflict,),
+)
+async def resume_execution(call: ApiCall) -> messages.PauseChanged:
+    return await _set_paused(call, False, "")
+
+
+async def _set_paused(call: ApiCall, paused: bool, reason: str) -> messages.PauseChanged:
+    call.services.require_level(feature_levels.PAUSED_EXECUTIONS, "pausing an execution")
+    given, write = call.request.parameters["execution_id"], Write(call, Changed)
+
+    async def attempt() -> Changed:
+        execution = await require_execution(call, given)
+        if paused and is_planned(execution, call.services.now_ms()):
+            raise Conflict(
+                f"execution {given} is not due yet, and a change of its schedule would replace it:"
+                f" pause the schedule, job {execution.job.id}"
+            )
+        operation = operations.SetPaused(execution.job.id, execution.nominal_ms, paused, reason)
+        return await write.propose(operation)
+
+    match (await write.run(attempt)).status:
+        case ChangeStatus.CHANGED:
+            return messages.PauseChanged(given, "changed")
+        case ChangeStatus.UNCHANGED:
+            return messages.PauseChanged(given, "unchanged")
+        case ChangeStatus.INVALID:
+            raise Conflict(f"execution {given} runs a workflow: pause or resume its steps")
+        case ChangeStatus.NO_MEMORY:
+            raise no_room(ChangeStatus.NO_MEMORY)
+        case ChangeStatus.UNKNOWN:  # only the archive has it, or it was just rescheduled
+            await require_execution(call, given)
+    return messages.PauseChanged(given, "finished")
 
 
 def _render_change(

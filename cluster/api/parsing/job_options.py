@@ -45,6 +45,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         after_ms,
         cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
         hold_key=spec.hold_key,
+        deadline_ms=spec.deadline_ms or 0,
     )
 
 

@@ -264,6 +264,8 @@ class JobParser:
             self._services.require_level(
                 feature_levels.CLEANUP, "`cleanup_timeout_ms` or `hold_key`"
             )
+        if spec.deadline_ms:
+            self._services.require_level(feature_levels.DEADLINES, "a deadline")
         if spec.debounce is not None:
             debounce = parse_debounce(spec, value, called, prefix)
             # Checked here, so that a follow-up fails only its attempt.

@@ -34,6 +34,7 @@ _STATUS_NAMES: Final = api_names(CheckpointStatus, messages.CheckpointStatus)
 _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.CHILD_CANCELLED: "cancelled",
     durable.INTERRUPTED: "cancelled",
+    durable.DEADLINE_ERROR: "cancelled",
     durable.CHILD_EXPIRED: "skipped",
 }
 
@@ -163,6 +164,13 @@ def cleanup_deadline(execution: Execution) -> str | None:
     """Render the deadline of a clean-up that has not ended."""
     cleanup = None if execution.table is None or execution.finished_ms else execution.table.cleanup
     return None if cleanup is None else render_timestamp(cleanup.deadline_ms)
+
+
+def pause_of(table: ExecutionTable) -> messages.Paused | None:
+    """Render the pause of an execution, if it is paused."""
+    if (pause := table.pause) is None:
+        return None
+    return messages.Paused(render_timestamp(pause.since_ms), pause.reason)
 
 
 def parent_id(caller: Caller, table: ExecutionTable) -> str | None:

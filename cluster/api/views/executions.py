@@ -14,6 +14,7 @@ from timeball.cluster.api.views.durable import (
     cleanup_deadline,
     delivered_table,
     parent_id,
+    pause_of,
     stream_lengths,
     waits_of,
     warnings_of,
@@ -21,6 +22,7 @@ from timeball.cluster.api.views.durable import (
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
+from timeball.cluster.state.indexes.deadlines import deadline_of
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -135,6 +137,8 @@ def execution_view(
         warnings=() if table is None else warnings_of(execution),
         cleanup_until_at=None if table is None else cleanup_deadline(execution),
         streams=None if table is None else stream_lengths(table),
+        deadline_at=render_optional(deadline_of(execution)),
+        paused=None if table is None else pause_of(table),
     )
 
 

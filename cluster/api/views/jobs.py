@@ -176,6 +176,7 @@ def render_settings(job: Job | NewJob, options: Options) -> dict[str, Any]:
         "expires_after_ms": options.expires_after_ms or None,
         "cleanup_timeout_ms": options.cleanup_timeout_ms or None,
         "hold_key": options.hold_key,
+        "deadline_ms": options.deadline_ms or None,
     }
 
 

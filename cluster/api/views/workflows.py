@@ -168,6 +168,8 @@ def step_view(
         if current == RUNNING:
             attempt = execution.latest
             fields["started_at"] = render_timestamp(attempt.started_ms or attempt.claimed_ms)
+        elif execution.is_paused:
+            fields["reason"] = "paused"
         elif execution.suspended:
             fields["reason"] = "suspended"
         elif execution.attempts:

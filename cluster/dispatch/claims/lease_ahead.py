@@ -396,13 +396,13 @@ class LeaseAhead:
         return None
 
     def still_wanted(self, leases: list[Lease]) -> list[Lease]:
-        """Return the leases that still hold, and release those cancelled before they were due."""
+        """Return the leases that still hold, and release those cancelled or paused meanwhile."""
         wanted: list[Lease] = []
         for lease in leases:
             execution = lease.execution
             if execution.token != lease.token or execution.state not in HELD:
                 continue
-            if execution.cancel_requested and not execution.cleans_up:
+            if execution.is_paused or (execution.cancel_requested and not execution.cleans_up):
                 self._leases.release_undelivered(execution, lease.token)
             else:
                 wanted.append(lease)

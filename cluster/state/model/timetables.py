@@ -19,8 +19,10 @@ from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
     Job,
+    Origin,
     OutcomeKind,
     Recurrence,
+    origin_of,
 )
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
@@ -36,6 +38,13 @@ def waits(execution: Execution) -> bool:
         return False
     place = place_in_line(execution)
     return any(place_in_line(other) < place for other in recurrence.live.values())
+
+
+def is_planned(execution: Execution, now_ms: int) -> bool:
+    """Return whether it is an occurrence that a pause or an update of its job would withdraw."""
+    is_ahead = execution.state is _SCHEDULED and not execution.token and execution.due_ms > now_ms
+    is_recurring = execution.job.recurrence is not None
+    return is_ahead and is_recurring and origin_of(execution) is Origin.TIMETABLE
 
 
 def first_in_line(job: Job) -> Execution | None:

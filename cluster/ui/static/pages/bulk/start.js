@@ -17,7 +17,7 @@ import { exceptions, filterTags, KINDS } from "./reports.js";
 
 const TYPING_PAUSE_MS = 400;
 /** @type {Api.SearchState[]} */
-const WAITING = ["any", "unfinished", "scheduled", "retry", "suspended"];
+const WAITING = ["any", "unfinished", "scheduled", "retry", "suspended", "paused"];
 /** @type {Partial<Record<Kind, Api.SearchState[]>>} The searched states in which each action has matches. */
 const STATES = {
   cancel: [...WAITING, "leased", "running"],

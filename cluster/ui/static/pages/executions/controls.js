@@ -1,4 +1,4 @@
-/** Cancels an execution's job, runs it again, sends it a message or ends its sleep. */
+/** Pauses an execution, cancels its job, runs it again, sends it a message or ends its sleep. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { field, jsonField } from "../../components/forms.js";
@@ -34,6 +34,7 @@ export function executionControls(execution, job) {
     return [
       can("submit") && durable && dialogButton("Send message", "", () => sendDialog(id, waits)),
       waits.some(({ kind }) => kind === "sleep" || kind === "snooze") && endSleepButton(id),
+      possible && pauseButton(execution),
       possible &&
         dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
       can("submit") &&
@@ -129,6 +130,16 @@ function sendDialog(id, waits) {
     field("Name", "name", waits.find((wait) => wait.message)?.message, { required: true }),
     jsonField("Value", "value", "null", { hint, rows: 6, object: false }),
   ]);
+}
+
+/** @param {Api.ExecutionView} execution */
+function pauseButton({ execution_id: id, paused }) {
+  return actionButton(paused ? "Resume" : "Pause", "", async () => {
+    /** @type {Api.PauseChanged} */
+    const { status } = await send("POST", path`v1/executions/${id}/${paused ? "resume" : "pause"}`);
+    if (status === "finished") return "It had already ended.";
+    return paused ? "Resumed." : "Paused.";
+  });
 }
 
 /** @param {string} id */

@@ -58,7 +58,8 @@ function details(execution, job) {
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
-    ${waits && html`<${Waiting} execution=${execution} />`}
+    ${execution.paused && notice("warning", pausing(execution.paused, waits))}
+    ${waits && !execution.paused && html`<${Waiting} execution=${execution} />`}
     <div class="card body">${summary(execution, job.data)}</div>
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
     ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
@@ -104,6 +105,7 @@ function summary(execution, job) {
     ["Waits for job", job?.waits_for],
     ["Finished", timestamp(execution.finished_at)],
     ["Expires", timestamp(execution.expires_at)],
+    ["Deadline", timestamp(execution.deadline_at)],
     ["Priority", job?.priority],
     ["Timeout", job?.timeout_ms && duration(job.timeout_ms)],
     ["Idempotency key", job?.idempotency_key],
@@ -128,6 +130,15 @@ function result(execution) {
 function cancelling({ cleanup_until_at }) {
   if (!cleanup_until_at) return "Its worker was asked to stop.";
   return `It was cancelled, and may clean up until ${dateTime(cleanup_until_at)}.`;
+}
+
+/**
+ * @param {Api.Paused} paused
+ * @param {boolean} waits
+ */
+function pausing({ since_at, reason }, waits) {
+  const since = `Paused since ${dateTime(since_at)}${reason && `: ${reason}`}.`;
+  return waits ? since : `${since} It runs until its next checkpoint or the end of this attempt.`;
 }
 
 /** @param {{execution: Api.ExecutionView}} props */

@@ -27,6 +27,7 @@ const STATES = {
   unfinished: "Not finished",
   scheduled: "Scheduled",
   suspended: "Suspended",
+  paused: "Paused",
   retry: "Waiting to retry",
   leased: "Leased",
   running: "Running",

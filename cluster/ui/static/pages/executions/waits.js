@@ -4,11 +4,12 @@ import { ago, link, timestamp } from "../../components/values.js";
 import { html } from "../../lib/html.js";
 
 /**
- * The state to show. The API calls a suspended execution "scheduled".
+ * The state to show. The API calls a suspended or paused execution "scheduled".
  * @template {string | null | undefined} State
- * @param {{state?: State, waiting_for?: readonly Api.Wait[] | null}} execution
+ * @param {{state?: State, waiting_for?: readonly Api.Wait[] | null, paused?: object | null}} execution
  */
-export function shownState({ state, waiting_for }) {
+export function shownState({ state, waiting_for, paused }) {
+  if (paused && (waiting_for || state === "scheduled" || state === "retry")) return "paused";
   return waiting_for ? "suspended" : /** @type {State} */ (state);
 }
 

@@ -35,7 +35,7 @@ async function earlierJob(task) {
 /** @param {Api.JobView | undefined} job */
 function optionsOf(job) {
   if (!job) return {};
-  const { retry, timeout_ms, priority, requires, expires_after_ms } = job;
+  const { retry, timeout_ms, priority, requires, expires_after_ms, deadline_ms } = job;
   const tags = job.tags?.filter((tag) => !tag.startsWith(OWNER_TAG) && !tag.startsWith(RESULT_TAG));
   const { concurrency_key, partition_key, cleanup_timeout_ms, hold_key } = job;
   const options = {
@@ -46,6 +46,7 @@ function optionsOf(job) {
     requires,
     tags,
     expires_after_ms,
+    deadline_ms,
     cleanup_timeout_ms,
     hold_key,
     retry,
