@@ -323,9 +323,9 @@ async def _pause_or_resume_job(
 ) -> HandlerResult:
     """Change the timetable of a recurring job, or the execution of a one-time job."""
     job, write = call.job(operation.job), Write(call, Changed)
-    if job is None or job.recurrence is not None:
+    is_supported = call.services.state.level >= feature_levels.PAUSED_EXECUTIONS
+    if job is None or job.recurrence is not None or not is_supported:
         return _render_change(call, await write.propose(operation), call.body())
-    call.services.require_level(feature_levels.PAUSED_EXECUTIONS, "pausing a one-time job")
     paused = isinstance(operation, operations.PauseJob)
     changed = await write.propose(operations.SetPaused(job.id, job.planned_ms, paused, reason))
     return _render_change(call, changed, call.body())

@@ -70,7 +70,7 @@ RULES = (
         "handover-of-a-run-that-cannot-resume",
         "A stopping worker does not suspend a run whose stored error cannot be raised again.",
         f"{PERFORMER}._should_hand_over",
-        " and self.errors.can_resume",
+        "not self.errors.can_resume or ",
         "",
         ["test_a_run_that_could_not_resume_is_not_handed_over"],
     ),
@@ -277,7 +277,7 @@ RULES = (
     Mutant(
         "step-begins-after-a-cancel",
         "No step begins after a checkpoint that was stored later than the cancel.",
-        "cluster/api/durable/checkpoints.py::_with_cancellation",
+        "cluster/api/durable/checkpoints.py::_with_interruption",
         "cancel_requested=True",
         "cancel_requested=False",
         ["test_no_step_begins_after_a_checkpoint_that_was_stored_after_the_cancel"],

@@ -103,8 +103,8 @@ RULES = (
         "cancelled-job-is-delivered",
         "An execution that is cancelled before it is due is not delivered.",
         f"{AHEAD}::LeaseAhead.still_wanted",
-        "if execution.cancel_requested and not execution.cleans_up:",
-        "if False:",
+        " or (execution.cancel_requested and not execution.cleans_up):",
+        ":",
         ["test_job_cancelled_after_lease_ahead_is_not_delivered"],
     ),
     Mutant(

@@ -12,6 +12,7 @@ from timeball.client import (
     TaskFailed,
     Worker,
     Workflow,
+    WorkflowFailed,
     current_execution,
     task,
 )
@@ -67,7 +68,7 @@ async def test_deadline_cancels_the_children_and_all_clean_up(cluster):
     async def level(depth: int) -> None:
         run = current_execution()
         try:
-            await (run.call("child", level, depth - 1) if depth else run.receive("never"))
+            await (run.call("child", level.step(depth - 1)) if depth else run.receive("never"))
         finally:
             await run.checkpoint("undo", undone.append, depth)
 
@@ -84,19 +85,16 @@ async def test_parent_and_workflow_learn_that_the_deadline_was_the_reason(cluste
     @task
     async def parent() -> tuple[str, str]:
         with pytest.raises(ChildFailed) as raised:
-            await current_execution().call("child", endless, "waits")
+            await current_execution().call("child", endless.step("waits"))
         return raised.value.state, raised.value.error_type
 
     client = cluster.client()
     async with Worker(client, tasks=[parent, endless]):
-        workflow = Workflow()
-        workflow.step(endless, "waits")
-        started = await workflow.submit(client)
+        flow = await Workflow(endless.step("waits")).submit(client)
         assert await (await parent.submit(client)).result() == ("cancelled", "DeadlineExceeded")
-        await cluster.run_until_idle()
-        assert (await client.workflow(started.workflow_id)).state == "failed"
-        reasons = [step.reason async for step in client.workflow_steps(started.workflow_id)]
-        assert reasons == ["deadline_exceeded"]
+        with pytest.raises(WorkflowFailed, match="deadline_exceeded"):
+            await flow.result()
+        assert (await client.workflow(flow.id)).state == "failed"
 
 
 async def test_each_run_of_a_schedule_has_a_deadline_and_the_schedule_fails(cluster):

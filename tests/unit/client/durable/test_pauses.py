@@ -44,7 +44,7 @@ async def paused_after(cluster, seconds, body, while_paused=None):
         await cluster.advance(minutes=2)
         assert await job.state() == "paused"
         assert await (await double.submit(client, 1)).result() == 2, "its slot is free"
-        (found,) = [one async for one in client.search(state="paused")]
+        (found,) = [one async for one in client.search_executions(state="paused")]
         assert (found.execution_id, found.paused.reason, found.attempts_used) == (
             job.id,
             "audit",
@@ -76,21 +76,21 @@ async def test_pause_between_checkpoints_stops_even_the_first(cluster):
 async def test_paused_task_neither_calls_a_child_nor_takes_a_message(cluster):
     async def body(run, step):
         await step("a")
-        await asyncio.gather(run.receive("go"), run.call("child", double, 2))
+        await asyncio.gather(run.receive("go"), run.call("child", double.step(2)))
 
     async def check(job):
         await job.send_message("go")
         await cluster.advance(seconds=5)
         view = await cluster.client().execution(job.id)
         assert view.unread_messages == 1
-        assert [one.kind async for one in cluster.client().checkpoints(job.id)] == ["value"]
+        assert {one.kind async for one in cluster.client().checkpoints(job.id)} == {"value"}
 
     assert await paused_after(cluster, 1, body, check) == ("a", "")
 
 
 async def test_messages_results_and_timers_of_a_pause_arrive_on_resume(cluster):
     async def body(run, step):
-        child = run.call("child", double.with_options(delay=MINUTE), 2)
+        child = run.call("child", double.with_options(delay=MINUTE).step(2))
         got = await asyncio.gather(run.receive("go", int), child, run.sleep("nap", MINUTE))
         await step(f"{got[0]}{got[1]}")
 
@@ -153,7 +153,7 @@ async def test_one_run_of_a_schedule_is_paused_and_the_others_go_on(cluster):
     await cluster.advance(seconds=61)
     assert (await client.pause_execution(planned.execution_id)).status == "changed"
     await cluster.advance(seconds=60)
-    claimed = await client.claim("default", worker="w", max=10)
+    claimed = await client.claim(worker="w", max_executions=10)
     assert claimed.executions
     assert planned.execution_id not in [one.execution_id for one in claimed.executions]
 

@@ -38,6 +38,7 @@ async def test_queue_metrics_count_attempts_and_executions_by_outcome():
     attempts = await values(activity, "attempts_total", "outcome")
     assert attempts == {"succeeded": 2, "failed": 1, "expired": 1, "released": 0}
     executions = await values(activity, "executions_total", "outcome")
+    assert executions.pop("deadline_exceeded") == 0
     assert executions == {"succeeded": 2, "dead": 1, "cancelled": 1, "skipped": 0}
     assert await values(activity, "attempt_duration_seconds_sum", "queue") == {"q": 2.021}
 

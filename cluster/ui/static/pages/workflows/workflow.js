@@ -120,7 +120,10 @@ function Step({ id, name }) {
       return html`<div class="body">
         ${step.error && html`<p class="error-message bad mono">${step.error}</p>`}
         ${facts([
-          ["State", badge(["suspended", "paused"].includes(step.reason ?? "") ? step.reason : step.state)],
+          [
+            "State",
+            badge(["suspended", "paused"].includes(step.reason ?? "") ? step.reason : step.state),
+          ],
           [
             "Reason",
             step.reason?.replace(/^\w+:?/, (kind) => kind.replaceAll("_", " ").replace(":", ": ")),
