@@ -365,7 +365,7 @@ class Performer:
             return False
         table, handover = self._table, self._writer.handover_of(self._context.token)
         is_asked = call.kind == "value" and table.stored and (table.is_short or handover)
-        if not (is_asked or table.is_paused or handover == "paused"):
+        if not (is_asked or handover == "paused"):
             return False
         return sys.exception() is None and not (blocking and django_transactions())
 

@@ -57,8 +57,6 @@ class CheckpointTable:
         self._generation = delivered.generation if delivered else 0
         self.is_short = False
         """Whether the cluster has asked the run to suspend before it computes a further value."""
-        self.is_paused = False
-        """Whether the result of the latest write has said that the execution is paused."""
         self.is_refused = False
         """Whether the cluster has had no room for a write."""
         self.unordered: set[str] = set()
@@ -131,8 +129,7 @@ class CheckpointTable:
                 self.unordered.add(call.name)
             if result.verdict == "accepted":
                 self.streams.keep()
-            self.is_paused = result.paused
-            self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
+                self.is_short = result.suspend and not result.paused  # a pause may end at any time
             return stored
         if result.problem is None or result.verdict != "refused":
             context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")

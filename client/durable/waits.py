@@ -382,13 +382,13 @@ class Waits:
             await self.hand_over(name, blocking)
 
     async def hand_over(self, name: str, blocking: bool) -> None:
-        """Suspend instead of starting a call that is in flight. Returns if it is woken first."""
+        """Suspend instead of starting a call that is in flight. Returns if that takes long."""
         self._leaving += 1
         self.add_in_flight(-1)
         try:
             if blocking:
                 self._suspend_blocking([name])
-            await self._park([name], _MAX_POLL_MS)
+            await self._park([name], FULL_QUEUE_MS)
         finally:
             self.add_in_flight(1)
             self._leaving -= 1

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from timeball.client.api.base import log_warnings, wall_ms
 from timeball.client.api.client import Client
+from timeball.client.api.proxy import Handover
 from timeball.client.api.stored_values import holds_values
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
@@ -128,6 +129,11 @@ class InlineNode:
         (result,) = await self._client.write_checkpoints([await self._client._with_stored(item)])
         await self._record()
         return await self._client._load_checkpoint(result)
+
+    def handover_of(self, token: int) -> Handover:
+        """Say whether the execution of a lease is paused, as a worker does."""
+        execution = self._node.group.state.leased.get(token)
+        return "paused" if execution is not None and execution.is_paused else ""
 
     async def claim(self) -> Delivery | None:
         """Claim one due execution that there is a function for, and start its attempt."""

@@ -248,6 +248,7 @@ class InlineWorker:
         handler = check_importable(task.handling, f"the task {task.name!r}")
         middleware = task.app.middleware if task.app else ()
         writer = Writer(self._write, self._write_blocking, may_block_loop=handler.run_in != "loop")
+        writer = writer._replace(handover_of=self._node.handover_of)
         context.worker_access = self.access._replace(durable=partial(DurableRun, writer))
         outer = _depth.set(_depth.get() + 1)
         try:

@@ -287,7 +287,10 @@ class LeaseKeeper:
             self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
-        lease.is_paused = response.paused
+        if response.paused:
+            lease.paused_ms = self.now_ms()
+        elif lease.paused_ms is not None and sent_ms > lease.paused_ms:  # or it may be outdated
+            lease.paused_ms = None
         if response.verdict == "cancel_requested" or response.cleans_up:
             self.cancel_token(lease.delivery.token, response.cleans_up)
         elif response.wanted:

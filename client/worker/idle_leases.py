@@ -52,9 +52,12 @@ class IdleLeases:
         self._crowded_until_ms = 0
 
     async def write(self, item: CheckpointWrite) -> CheckpointResult:
-        """Write a checkpoint. A run that returns also waits for a slot."""
+        """Write a checkpoint, and note a pause. A run that returns also waits for a slot."""
         if item.watch is None:
-            return await self._write(item)
+            result = await self._write(item)
+            if result.paused and (lease := self._held(item)) is not None:
+                lease.paused_ms = self._keeper.now_ms()
+            return result
         activity, lease = item.watch.activity, self._held(item)
         if lease is not None and activity == "idle":
             self._begin(lease)

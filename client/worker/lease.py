@@ -44,9 +44,9 @@ class Lease:
 
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
-        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "is_paused", "left_ms",
-        "limit_ms", "needs_store", "pauses", "progress_due_ms", "queue", "reserved", "slot_taken_s",
-        "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
+        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "left_ms",
+        "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue", "reserved",
+        "slot_taken_s", "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -71,8 +71,8 @@ class Lease:
         self.finished = False
         """Whether only its report is outstanding."""
         self.task: asyncio.Task[None] | None = None
-        self.is_paused = False
-        """Whether a heartbeat has said that its execution is paused."""
+        self.paused_ms: int | None = None
+        """While its execution is paused, when a response last said so."""
         self.cancellable = False
         """Whether cancelling the task would end the handler."""
         self.extended_ms = sent_ms

@@ -180,7 +180,7 @@ class Session:
         return None if lease is None or context in HANDLER_THREADS else lease.task
 
     def _handover_of(self, token: int) -> Handover:
-        if (lease := self._keeper.leases.get(token)) is not None and lease.is_paused:
+        if (lease := self._keeper.leases.get(token)) is not None and lease.paused_ms is not None:
             return "paused"
         return "stopping" if self._is_handing_over() else ""
 

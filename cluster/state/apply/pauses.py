@@ -39,9 +39,9 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
         tables.table_of(store, execution).pause = Pause(store.log_time_ms, reason)
         store.recharge(execution)
         store.touched.append(execution)
-        store.events.notify_worker(execution)
     else:
         return Changed(ChangeStatus.NO_MEMORY, job.id, job.version)
+    store.events.notify_worker(execution)
     if job.recurrence is None:
         kind = EventKind.JOB_PAUSED if operation.paused else EventKind.JOB_RESUMED
         store.events.of_job(job, kind, reason)

@@ -106,6 +106,25 @@ async def test_run_that_waits_in_its_worker_does_not_go_on_while_paused(cluster)
     assert await paused_after(cluster, 5, body, lambda job: job.send_message("go")) == ("", "")
 
 
+async def test_run_that_is_resumed_before_it_could_suspend_goes_on(cluster):
+    @task
+    async def race() -> None:
+        run = current_execution()
+        endless = asyncio.ensure_future(run.checkpoint("endless", asyncio.sleep, 86_400))
+        for name in "abc":
+            await run.checkpoint(name, asyncio.sleep, 2)
+        endless.cancel()
+
+    client = cluster.client()
+    async with Worker(client, tasks=[race]):
+        job = await race.submit(client)
+        await cluster.advance(seconds=1)
+        await job.pause()
+        await cluster.advance(seconds=20)
+        await job.resume()
+        await job.result(wait=timedelta(seconds=6))
+
+
 async def test_plain_task_finishes_its_attempt_and_its_retry_waits(cluster):
     @task
     async def flaky() -> int:
@@ -167,3 +186,21 @@ def test_inline_cluster_holds_a_paused_job():
         job.resume()
         cluster.run_due()
         assert job.result() == 4
+
+
+def test_inline_task_that_pauses_itself_stops_at_its_next_checkpoint():
+    effects = []
+
+    @task
+    def review() -> None:
+        run = current_execution()
+        run.sync_client.pause_execution(run.execution_id)
+        run.sync.checkpoint("publish", effects.append, "published")
+
+    with RecordingCluster(tasks=[review]) as cluster:
+        job = review.enqueue()
+        cluster.run_until_idle()
+        assert (job.state(), effects) == ("paused", [])
+        job.resume()
+        cluster.run_until_idle()
+        assert (job.state(), effects) == ("succeeded", ["published"])

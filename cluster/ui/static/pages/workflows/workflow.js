@@ -122,7 +122,9 @@ function Step({ id, name }) {
         ${facts([
           [
             "State",
-            badge(["suspended", "paused"].includes(step.reason ?? "") ? step.reason : step.state),
+            badge(
+              step.reason === "suspended" || step.reason === "paused" ? step.reason : step.state,
+            ),
           ],
           [
             "Reason",
