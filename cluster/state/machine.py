@@ -17,6 +17,7 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state import archived_letters
 from timeball.cluster.state.apply import (
     admin,
+    admission,
     budget,
     checkpoints,
     children,
@@ -26,6 +27,7 @@ from timeball.cluster.state.apply import (
     job_updates,
     jobs,
     leases,
+    named_limits,
     notification_rules,
     outbox,
     pauses,
@@ -43,6 +45,7 @@ from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.indexes.durable import Need
+from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import (
     Execution,
@@ -234,6 +237,10 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.EndSleep: suspension.end_sleep,
     operations.Annotate: annotate,
     operations.DeclareQueue: declare_queue,
+    operations.DeclareLimit: named_limits.declare_limit,
+    operations.ConfigureLimit: named_limits.configure_limit,
+    operations.HoldLimit: named_limits.hold_limit,
+    operations.DeleteLimit: named_limits.delete_limit,
     operations.ServeQueues: workers.serve_queues,
     operations.UseStores: workers.use_stores,
     operations.ResetStores: workers.reset_stores,
@@ -309,6 +316,10 @@ class StateMachine(StateReader):
     def capacity(self, execution: Execution, need: Need) -> int:
         """Return how many executions with this need may run at once, if this one is among them."""
         return room.capacity(self._store, execution, need)
+
+    def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
+        """Return the keys of named limits that do not allow a scheduled execution's next lease."""
+        return admission.obstacles_of(self._store, execution, now_ms)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""

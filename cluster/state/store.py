@@ -26,6 +26,7 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import BULK_PART, RULES_PART, MemoryAccount
+from timeball.cluster.state.indexes.named_limits import NamedLimits
 from timeball.cluster.state.indexes.registries import (
     ApiKeys,
     BulkActions,
@@ -131,6 +132,7 @@ class Store:
         """The queues whose settings are not the default."""
         self.start_windows = 0
         """How many of them have a `StartWindow`."""
+        self.limits = NamedLimits()
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.store_uses: dict[tuple[str, str], StoreUse] = {}
@@ -199,6 +201,7 @@ class Store:
         self.ended_workflows = []
         self.deleted_runs = {}
         self.durable.shortages.clear()
+        self.limits.changed.clear()
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job
@@ -271,6 +274,7 @@ class Store:
             self.keys.size
             + self.requests.size
             + WINDOW_BYTES * self.start_windows
+            + self.limits.size
             + self.claims.size
             + self.receipts.size
             + self.declarations.size
@@ -376,6 +380,9 @@ class Store:
         """Intern the options of a task's job, unless they probably differ from job to job."""
         if not options.task or options.concurrency_key or options.expires_ms or options.debounce:
             return options
+        for use in options.limits:
+            if use.key or use.cost != 1:
+                return options
         if len(self._options) >= _OPTIONS_SHARED:
             self._options.clear()
         return self._options.setdefault(options, options)

@@ -53,6 +53,8 @@ PRESENT_MS = golden.EPOCH_MS - DAY_MS
 
 NOT_LOG_TIMES = fields(
     Deadlines="times",
+    KeyState="held_until_ms check_ms",
+    LimitDefinition="held_until_ms",
     Job="executions",
     Execution="nominal_ms due_ms",
     Recurrence="planned_ms passed_ms live asked begun ran_early",

@@ -28,7 +28,6 @@ from support.state_model import (
     TIMETABLES,
     Model,
 )
-from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import RETRY, EventKind
 from timeball.cluster.state.model.records import (
@@ -267,11 +266,11 @@ class Driver:
             rate = found.settings.rate_limit
             if rate is not None:
                 expected.refill(self.model.now_ms)
-                assert rate_capacity(found, self.model.now_ms) == int(expected.tokens)
+                assert found.meter.capacity(self.model.now_ms) == int(expected.tokens)
                 for leases in range(1, rate.burst + 1):
-                    at_ms = max(rate_available_at_ms(found, leases), self.model.now_ms)
-                    assert rate_capacity(found, at_ms) >= leases
-                    assert at_ms == self.model.now_ms or rate_capacity(found, at_ms - 1) < leases
+                    at_ms = max(found.meter.available_at_ms(leases), self.model.now_ms)
+                    assert found.meter.capacity(at_ms) >= leases
+                    assert at_ms == self.model.now_ms or found.meter.capacity(at_ms - 1) < leases
 
     # Drawing
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import random
-import re
 import sys
 from collections.abc import Iterable
 from importlib.machinery import SOURCE_SUFFIXES
@@ -24,8 +23,6 @@ from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
 from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, partition_of_numbers
 
 DIGEST_EVERY = 20
-ADDRESS = re.compile(r"(?<=StartWindow object) at 0x[0-9a-f]+")
-"""A window has the default `repr`. The digest covers its content."""
 NUMBERS = [
     *(0, 1, 2, 5, 63, 64, 255, 256, 1_000, 4_095, 2**26, 2**31, 2**53, 10**15),
     # Values at the limits of the compiled core's machine word, which reserves one tag bit.
@@ -98,7 +95,7 @@ def live(life: Life) -> tuple[int, list[str]]:
             machine = StateMachine()
             machine.load(chunks)
         if number % DIGEST_EVERY == 0 or number == len(life.entries) or applied.halt is not None:
-            trace.append(ADDRESS.sub("", describe_state(machine)))
+            trace.append(describe_state(machine))
     return halts, trace
 
 

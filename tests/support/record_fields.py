@@ -20,11 +20,15 @@ from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.durable import CheckpointWrite
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrite
+from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
+    ConfigureLimit,
     ConfigureQueue,
+    DeclareLimit,
     DeclareQueue,
+    HoldLimit,
     InstructWorker,
     ServeQueues,
     SetBudget,
@@ -60,6 +64,8 @@ NOT_IN_SNAPSHOTS = fields(
     RecurringJobs="_bounds",
     Declarations="_by_module",
     DurableIndex="abandoned shortages returning",
+    NamedLimits="changed _checks _epoch",
+    KeyState="epoch",
     Receipt="_numbers",
     _Line="newest",  # one that has been leased counts as none
 )
@@ -67,7 +73,7 @@ NOT_IN_SNAPSHOTS = fields(
 NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
-    ExecutionTable="pause waiting_for",
+    ExecutionTable="pause places waiting_for",
     Recurrence="live history asked begun size",
     Workflow="agenda dropping scope schedule_queue queues edges size usage memory_bytes",
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
@@ -170,11 +176,24 @@ def sample_states():
     window = RateLimit(5, 1_000, 0)
     for starts, queue in enumerate("st", 1):
         busy.apply(ConfigureQueue(queue, -1, QueueChange(rate_limit=window)))
-        busy.machine.configured[queue].window.add_leases(window, 0, busy.now_ms, starts)
+        busy.machine.configured[queue].meter.window.add_leases(window, 0, busy.now_ms, starts)
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
-    return [*machines, driver.machine, busy.machine, durable_state()]
+    return [*machines, driver.machine, busy.machine, durable_state(), limited_state()]
+
+
+def limited_state():
+    """Limits with overrides and holds, and leases that have used and acquired their keys."""
+    driver = DurableDriver()
+    for name, burst in (("window", 0), ("bucket", 9)):
+        driver.apply(DeclareLimit(name, "shop", Allowance(3, RateLimit(9, 1_000, burst)), None))
+        driver.apply(ConfigureLimit(name, name, 2), HoldLimit(name, "held", delay_ms=1 + burst))
+        hold = driver.lease(driver.submit(options=Options(limits=(LimitUse(name, "a", 2),))))
+        uses = (LimitUse(name, name),)
+        write = CheckpointWrite(*hold, "quota", CheckpointKind.ACQUIRE, uses=uses, has_turn=True)
+        driver.apply(WriteCheckpoints([write]))
+    return driver.machine
 
 
 def durable_state():

@@ -20,7 +20,7 @@ from typing import Final
 
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
-from timeball.cluster.state.apply.queues import is_resumption, rate_available_at_ms, rate_capacity
+from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
@@ -53,8 +53,8 @@ class QueueLimiter:
         """Return how many executions may be bound now, ignoring concurrency keys."""
         configured = self._state.configured.get(self.queue)
         room = self.room_for_resumptions()
-        if configured is not None and configured.settings.rate_limit is not None:
-            room = min(room, rate_capacity(configured, now_ms) - self._bound_starts())
+        if configured is not None and configured.meter is not None:
+            room = min(room, configured.meter.capacity(now_ms) - self._bound_starts())
         return max(room, 0)
 
     def room_for_resumptions(self) -> int:
@@ -89,12 +89,12 @@ class QueueLimiter:
     def refill_ms(self, now_ms: int) -> int | None:
         """Return when the rate limit has capacity again, or None if waiting would not help."""
         configured = self._state.configured.get(self.queue)
-        if configured is None or configured.settings.rate_limit is None:
+        if configured is None or configured.meter is None:
             return None
         wanted = self._bound_starts() + 1
-        if rate_capacity(configured, now_ms) >= wanted:
+        if configured.meter.capacity(now_ms) >= wanted:
             return None
-        return rate_available_at_ms(configured, wanted)
+        return configured.meter.available_at_ms(wanted)
 
     def reasons(self, now_ms: int) -> list[str]:
         """Return the settings that currently leave no capacity."""
@@ -108,7 +108,7 @@ class QueueLimiter:
         if settings.max_concurrency and settings.max_concurrency <= self._leased() + self.bound:
             found.append(HELD_BACK_BY[1])
         starts = self._bound_starts()
-        if settings.rate_limit is not None and rate_capacity(configured, now_ms) <= starts:
+        if configured.meter is not None and configured.meter.capacity(now_ms) <= starts:
             found.append(HELD_BACK_BY[2])
         return found
 

@@ -22,6 +22,7 @@ from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.state.apply.leases import is_unstarted_reservation
 from timeball.cluster.state.model.records import Execution, ExecutionState, timeout_of
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Expire, Release, Start
 from timeball.wheel import Timer, TimingWheel
 
@@ -52,6 +53,7 @@ class Lease:
         "place",
         "start_proposed",
         "token",
+        "unstarted",
     )
 
     def __init__(
@@ -81,6 +83,8 @@ class Lease:
         """Whether the lease is reserved and its timeout has not started."""
         self.ending = False
         self.start_proposed = False
+        self.unstarted = False
+        """It is released because no worker has received it."""
 
     def extend(self, now_ms: int) -> None:
         """Extend the deadline to one lease duration from now, capped by the attempt's timeout."""
@@ -128,7 +132,7 @@ class LeaseTracker:
         )  # fmt: skip
         self._releases: Outbox[Lease] = Outbox(
             "release", context,
-            build=lambda leases: Release([lease.name() for lease in leases]),
+            build=self._build_release,
             wanted=self._is_live,
         )  # fmt: skip
         self.progress = ProgressReports(context, holder=self._holder)
@@ -248,6 +252,7 @@ class LeaseTracker:
         lease.answers -= 1
         if lease.answers <= 0 and not lease.ending:
             self._instruments.count_leases("unused", 1)
+            lease.unstarted = execution.state is not _RUNNING
             self.release(execution)
 
     def release(self, execution: Execution) -> None:
@@ -256,6 +261,12 @@ class LeaseTracker:
         if not lease.ending:
             lease.ending = True
             self._releases.put(lease)
+
+    def _build_release(self, leases: Sequence[Lease]) -> Release:
+        holds = [lease.name() for lease in leases]
+        if self._state.level < feature_levels.UNUSED_LEASES:
+            return Release(holds)
+        return Release(holds, [lease.token for lease in leases if lease.unstarted])
 
     def advance(self, now_ms: int, limit: int) -> bool:
         """Expire leases whose deadline has passed. Return True if more may remain.

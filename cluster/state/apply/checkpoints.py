@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import budget, children, leases
+from timeball.cluster.state.apply import admission, budget, children, leases
 from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.receipts import find_receipt
@@ -35,9 +35,11 @@ from timeball.cluster.state.schema.durable import (
     Message,
     WriteStatus,
 )
+from timeball.cluster.state.schema.named_limits import Acquisition
 from timeball.cluster.state.schema.operations import Release, SendMessage, WriteCheckpoints
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
 from timeball.cluster.state.schema.streams import MAX_STREAMS, Append
+from timeball.cluster.state.schema.validation import are_valid_uses
 from timeball.cluster.state.store import Store
 
 _NO_TABLE: Final = ExecutionTable()
@@ -57,12 +59,21 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
         return Written(WriteStatus.STORED, activity=idle.change(store, execution, item.activity))
     if item.append is not None:
         return _append(store, execution, item.append)
+    if item.uses and not are_valid_uses(item.uses):
+        return Written(WriteStatus.INVALID)
+    if item.settles:
+        return Written(admission.settle(store, execution, item.name, item.uses))
     known = (execution.table or _NO_TABLE).checkpoints.get(item.name)
     if known is None:
         return _create(store, execution, item)
     if known.kind is not item.kind or known.message != item.message:
         return _written(store, WriteStatus.OTHER_KIND, known)
-    return _written(store, WriteStatus.DUPLICATE, tables.settle_if_due(store, execution, known))
+    known = tables.settle_if_due(store, execution, known)
+    if item.renews and item.uses and known.acquisition and known.acquisition.token != item.token:
+        known = admission.reopen(store, execution, known, item.uses)
+    if item.has_turn:
+        known = admission.try_acquire(store, execution, known)
+    return _written(store, WriteStatus.DUPLICATE, known)
 
 
 def _append(store: Store, execution: Execution, batch: Append) -> Written:
@@ -120,6 +131,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         store.recharge(execution)
     else:
         tables.add(store, execution, checkpoint)
+        if item.has_turn:
+            checkpoint = admission.try_acquire(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if table.streams is not None:
         table.streams.keep()
@@ -164,6 +177,8 @@ def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
     size_before = table.size
     abandon(store, [table.children[x.name] for x in dropped if x.name in table.children], ())
     table.drop({one.name for one in dropped})
+    if any(one.acquisition for one in dropped):
+        admission.leave_places(store, execution)
     for one in dropped:
         message = table.first_message(one.message)
         if message is not None and (receive := _receiver(store, execution, table, message)):
@@ -180,6 +195,7 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
         and 0 <= item.until_ms <= limits.MAX_TIME_MS
         and -1 <= item.delay_ms <= limits.MAX_DURATION_MS
         and (not (item.value or item.drop) or kind is CheckpointKind.VALUE)
+        and bool(item.uses) is (kind is CheckpointKind.ACQUIRE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
         and (_is_name(item.message) if kind is CheckpointKind.RECEIVE else not item.message)
         and (item.child is not None) is (kind is CheckpointKind.CALL)
@@ -208,6 +224,7 @@ def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
         until_ms=until_ms,
         at_instant=item.until_ms > 0,
         message=item.message,
+        acquisition=Acquisition(item.uses) if item.uses else None,
         call_hash=item.call_hash,
     )
 

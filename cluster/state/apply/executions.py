@@ -345,6 +345,8 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         if execution.table is not None:
             idle.set_activity(store, execution, Activity.ACTIVE)
         del store.leased[execution.token]
+        if store.limits.size:
+            store.limits.set_share(execution.token, None, True)
         counts.leased -= 1
         if execution.job.options is not NO_OPTIONS:
             count_key(counts, execution.job, -1)

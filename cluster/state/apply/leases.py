@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.apply import cleanup, deadlines
+from timeball.cluster.state.apply.admission import admit, give_back, note_start
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import room, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
@@ -32,7 +33,6 @@ from timeball.cluster.state.apply.executions import (
     lease_execution,
     reschedule,
 )
-from timeball.cluster.state.apply.queues import admit, note_start
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
@@ -165,7 +165,8 @@ def _lease(
         claimed_ms = now_ms
     elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS or execution.suspended:
         return False  # the claim of a suspended one decides deadlines, so it is not leased ahead
-    if store.configured and not admit(store, execution, claimed_ms):
+    may_have_uses = execution.table is not None or (options is not NO_OPTIONS and options.limits)
+    if (may_have_uses or store.configured) and not admit(store, execution, token, claimed_ms):
         return False
     lease_execution(store, execution, token)
     execution.attempts_used += 1
@@ -411,16 +412,19 @@ def _error(item: Failure) -> AttemptError | None:
 
 def release(store: Store, operation: Release) -> list[ItemResult]:
     """Release leases. Each execution is due again at once, and the attempt does not count."""
-    return [_release(store, job, nominal_ms, token) for job, nominal_ms, token in operation.holds]
+    unstarted = set(operation.unstarted)
+    return [_release(store, *hold, hold[2] in unstarted) for hold in operation.holds]
 
 
-def _release(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
+def _release(store: Store, job_id: int, nominal_ms: int, token: int, unstarted: bool) -> ItemResult:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
     verdict = check_report(store, execution, token, Outcome.RELEASED)
     if verdict is not _ACCEPTED:
         return verdict
+    if unstarted:
+        give_back(store, execution)
     _release_attempt(store, execution)
     return verdict
 
@@ -470,6 +474,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
         return _stale_or_finished(execution, token)
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):
+        give_back(store, execution)
         _release_attempt(store, execution)
         return _ACCEPTED
     if execution.latest.error is not None:  # its worker has reported the timeout
@@ -566,7 +571,7 @@ def _close_attempt(
     elif started_ms and store.level >= feature_levels.REPORTED_STARTS:
         # The stored time is that of the first heartbeat, a third of a lease after the start.
         attempt.started_ms = min(max(started_ms, attempt.claimed_ms), attempt.started_ms)
-    if started_ms and store.start_windows:
+    if started_ms and (store.start_windows or store.limits.size):
         note_start(store, execution, attempt)
     if execution.table is not None and outcome not in UNCOUNTED:
         execution.table.continues = False

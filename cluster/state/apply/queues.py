@@ -4,11 +4,8 @@ Every limit is checked against counts that all nodes derive from the log, so it 
 leader change. The leader also predicts the limits (see `dispatch.claims.queue_limits`), to avoid
 proposing claims that would be refused.
 
-A rate limit counts starts: every lease except a resumption, even if it is released unused. Without
-a burst it remembers the starts of the last period (`model.start_window`). With one it is a token
-bucket, stored as a meter (ITU-T I.371, the continuous-state leaky bucket). Each start adds `per_ms`
-to the charge, each millisecond of log time subtracts `executions`, and a start is allowed while the
-charge stays within `burst` starts. All arithmetic is in integers, so no rounding error accumulates.
+A rate limit counts starts: every lease except a resumption. See `admission` for the leases that
+give theirs back.
 """
 
 # Compiled with mypyc.
@@ -19,8 +16,8 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.counts import ConfiguredQueue
-from timeball.cluster.state.model.records import Attempt, Execution, Job
-from timeball.cluster.state.model.start_window import StartWindow
+from timeball.cluster.state.model.rate_meter import RateMeter
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
@@ -32,7 +29,6 @@ from timeball.cluster.state.schema.settings import (
     PAUSED,
     QueueChange,
     QueueSettings,
-    RateLimit,
 )
 from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
@@ -62,7 +58,7 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         return QueueConfigured(ChangeStatus.FULL, version, before)
     store.counters.configured += 1
     store.reconfigured.append(name)
-    if known is not None and known.window is not None:
+    if known is not None and known.has_window:
         store.start_windows -= 1
     if settings == DEFAULT_QUEUE_SETTINGS:
         del store.configured[name]
@@ -70,12 +66,12 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         return QueueConfigured(ChangeStatus.CHANGED, 0, settings)
     version = store.counters.configured
     configured = ConfiguredQueue(settings, version)
-    if settings.rate_limit is not None and settings.rate_limit.is_window:
-        configured.window = StartWindow()
-        store.start_windows += 1
-    if known is not None:
-        _carry_over(known, configured, store.log_time_ms)
-    else:
+    if (rate := settings.rate_limit) is not None:
+        meter = None if known is None else known.meter
+        now_ms = store.log_time_ms
+        configured.meter = RateMeter(rate) if meter is None else meter.carried_over(rate, now_ms)
+        store.start_windows += int(configured.has_window)
+    if known is None:
         store.configured_names.add(name)
     store.configured[name] = configured
     return QueueConfigured(ChangeStatus.CHANGED, version, settings)
@@ -119,26 +115,6 @@ def _changed(before: QueueSettings, change: QueueChange) -> QueueSettings:
     )
 
 
-def _carry_over(before: ConfiguredQueue, after: ConfiguredQueue, now_ms: int) -> None:
-    """Charge recent leases to the new rate limit, so that a change allows no extra burst."""
-    old, new = before.settings.rate_limit, after.settings.rate_limit
-    if old is None or new is None:
-        return
-    if before.window is None:
-        leases = -(-_charge(before, old, now_ms) // old.per_ms)
-    else:
-        leases = before.window.used(old, now_ms)
-    if after.window is None:
-        after.charged = (
-            _charge(before, old, now_ms) if old == new else min(leases, new.burst) * new.per_ms
-        )
-        after.charged_ms = now_ms
-    elif before.window is not None:
-        after.window = before.window
-    elif leases:  # a bucket does not know when they were granted
-        after.window.add_leases(new, now_ms, now_ms, leases)
-
-
 def is_draining(store: Store, queue: str) -> bool:
     """Return whether a queue rejects new jobs."""
     configured = store.configured.get(queue)
@@ -173,65 +149,14 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
         leased = counts.leased_by_key.get(key, 0)
         if store.durable.keys.capacity(job.queue, key, key_right(execution), per_key, leased) <= 0:
             return False
-    rate = settings.rate_limit
-    if rate is not None and not is_resumption(execution):
-        now_ms = store.log_time_ms
-        if not rate_capacity(configured, now_ms):
+    if (meter := charged_meter(store, execution)) is not None:
+        if not meter.capacity(store.log_time_ms):
             return False
-        if configured.window is not None:
-            configured.window.add_leases(rate, now_ms, claimed_ms, 1)
-        else:
-            configured.charged = _charge(configured, rate, now_ms) + rate.per_ms
-            configured.charged_ms = now_ms
+        meter.add(store.log_time_ms, claimed_ms, 1)
     return True
 
 
-def note_start(store: Store, execution: Execution, attempt: Attempt) -> None:
-    """Tell the queue's rate limit when an attempt started, according to its worker."""
+def charged_meter(store: Store, execution: Execution) -> RateMeter | None:
+    """Return the meter of the queue's rate limit, if the next or current lease counts in it."""
     configured = store.configured.get(execution.job.queue)
-    if configured is None or configured.window is None or is_resumption(execution):
-        return
-    rate = configured.settings.rate_limit
-    assert rate is not None
-    configured.window.move_start(rate, store.log_time_ms, attempt.claimed_ms, attempt.started_ms)
-
-
-def rate_capacity(configured: ConfiguredQueue, now_ms: int) -> int:
-    """Return how many starts a queue's rate limit allows now. The queue must have one."""
-    rate = configured.settings.rate_limit
-    assert rate is not None
-    if configured.window is not None:
-        return max(rate.executions - configured.window.used(rate, now_ms), 0)
-    return (rate.burst * rate.per_ms - _charge(configured, rate, now_ms)) // rate.per_ms
-
-
-def rate_available_at_ms(configured: ConfiguredQueue, leases: int) -> int | None:
-    """Return when the rate limit will allow `leases` starts, if none is granted before then.
-
-    Returns None if it never allows that many at once.
-    """
-    rate = configured.settings.rate_limit
-    assert rate is not None
-    if leases > (rate.burst or rate.executions):
-        return None
-    if configured.window is not None:
-        return configured.window.available_at_ms(rate, leases)
-    over = configured.charged - (rate.burst - leases) * rate.per_ms
-    return configured.charged_ms + max(-(-over // rate.executions), 0)
-
-
-def _charge(configured: ConfiguredQueue, rate: RateLimit, now_ms: int) -> int:
-    passed_ms = max(now_ms - configured.charged_ms, 0)
-    return max(configured.charged - passed_ms * rate.executions, 0)
-
-
-def has_valid_charge(configured: ConfiguredQueue, now_ms: int) -> bool:
-    """Return whether a rate limit's stored charge is possible at log time `now_ms`."""
-    rate = configured.settings.rate_limit
-    window = configured.window
-    if (window is not None) != (rate is not None and rate.is_window):
-        return False
-    if window is not None and any(count <= 0 for _, count in window.stored()):
-        return False
-    most = 0 if rate is None else rate.burst * rate.per_ms
-    return 0 <= configured.charged <= most and 0 <= configured.charged_ms <= now_ms
+    return None if configured is None or is_resumption(execution) else configured.meter

@@ -29,6 +29,7 @@ from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS, WAITING_RUNS
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
+from timeball.cluster.state.schema.named_limits import MAX_USES
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
 RETENTION: Final = "retention"
@@ -59,6 +60,8 @@ def trim(store: Store) -> None:
     store.requests.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
     store.claims.trim(now_ms, settings.claim_memory_ms, settings.claim_memory, steps)
     store.receipts.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
+    if store.limits.size:
+        store.limits.trim(now_ms, MAX_USES * steps)
     if store.instructions:
         _trim_instructions(store, steps)
     store.count_other_bytes()

@@ -23,7 +23,6 @@ from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewin
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
-from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.schema.operations import RewindLogTime
 from timeball.cluster.state.store import Store
 
@@ -105,7 +104,7 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
     if table is not None and execution.resumes:
         if table.waiting_for:
             table.rewind(now_ms)
-            return table.due_ms_of(table.waiting_for)
+            return table.resumes_ms(table.waiting_for, now_ms)
         ahead_ms = max(execution.latest.finished_ms - now_ms, 0)
         return execution.due_ms - ahead_ms if table.suspended else now_ms
     # A job that was delivered early and then returned waits for its original time.
@@ -131,10 +130,9 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         for remembered in cache:
             remembered.since_ms = min(remembered.since_ms, now_ms)
     for queue in store.configured.values():
-        queue.charged_ms = min(queue.charged_ms, now_ms)
-        if queue.window is not None:
-            starts = queue.window.stored()
-            queue.window = StartWindow([(min(at_ms, now_ms), count) for at_ms, count in starts])
+        if queue.meter is not None:
+            queue.meter.rewind(now_ms)
+    store.limits.rewind(from_ms, now_ms)
     for worker, (instruction, since_ms) in store.instructions.items():
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
     for key in store.api_keys:  # an expiry is an absolute time, and stays

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import checkpoints, cleanup, leases
+from timeball.cluster.state.apply import admission, checkpoints, cleanup, leases
 from timeball.cluster.state.apply.budget import may_grow, shed_details
 from timeball.cluster.state.apply.durable import deadlocks, overdraft, room, tables
 from timeball.cluster.state.apply.durable.tables import warn
@@ -58,7 +58,10 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         return verdict
     if item.drop and not (item.waiting_for or is_interrupted):
         checkpoints.drop(store, execution, item.drop)
-    leases.refund_attempt(store, execution, Outcome.SUSPENDED, item.started_ms, item.output)
+    if item.unstarted:
+        admission.give_back(store, execution)
+    started_ms = 0 if item.unstarted else item.started_ms
+    leases.refund_attempt(store, execution, Outcome.SUSPENDED, started_ms, item.output)
     if is_interrupted:
         cleanup.resume_or_end(store, execution, TransitionEvent.SUSPEND)
     elif item.cleaned_up and execution.cleans_up:
@@ -77,7 +80,8 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         return
     table = tables.table_of(store, execution)
     table.has_suspended = True
-    table.continues = bool(item.waiting_for) and store.level >= feature_levels.FREE_RESUMPTIONS
+    if not item.unstarted:
+        table.continues = bool(item.waiting_for) and store.level >= feature_levels.FREE_RESUMPTIONS
     if table.streams is not None:
         _keep_items(store, execution, table.streams, item)
     if item.restart is not None:
@@ -87,7 +91,7 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         named = [table.checkpoints[name] for name in dict.fromkeys(item.waiting_for)]
         settled = [tables.settle_if_due(store, execution, one) for one in named]
         waits = all(one.status is CheckpointStatus.PENDING for one in settled)
-        due_ms = table.due_ms_of(item.waiting_for) if waits else now_ms
+        due_ms = table.resumes_ms(item.waiting_for, now_ms) if waits else now_ms
     else:
         waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, limits.MAX_TIME_MS)
     if table.checkpoints and _loses_key_unawares(store, execution):

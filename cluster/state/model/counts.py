@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from timeball.cluster.state.model.start_window import StartWindow
+from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.settings import QueueSettings
@@ -79,18 +79,17 @@ class QueueCounts:
 
 @dataclass
 class ConfiguredQueue:
-    """A queue with non-default settings, with or without jobs.
-
-    A rate limit without a burst has a `window`. For one with a burst, `charged` is the charge at
-    log time `charged_ms`. Each start adds `per_ms`, and each millisecond subtracts `executions`
-    (see `queues`).
-    """
+    """A queue with non-default settings, with or without jobs."""
 
     settings: QueueSettings
     version: int
-    charged: int = 0
-    charged_ms: int = 0
-    window: StartWindow | None = None
+    meter: RateMeter | None = None
+    """That of its rate limit, if it has one."""
+
+    @property
+    def has_window(self) -> bool:
+        """Whether it has a rate limit without a burst."""
+        return self.meter is not None and self.meter.window is not None
 
 
 @dataclass

@@ -7,11 +7,12 @@ are in `apply.durable`.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from msgspec.structs import astuple, replace
 
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import (
@@ -32,12 +33,14 @@ from timeball.cluster.state.schema.durable import (
     max_table_bytes,
 )
 from timeball.cluster.state.schema.layouts import slots
+from timeball.cluster.state.schema.named_limits import LimitKey, Uses
 
 TABLE_BYTES: Final = 1_500
 """An empty table, with its parent."""
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
+_USE_BYTES: Final = 250
 _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
 _LEVEL_13_FIELDS: Final = 23
 _LEVEL_7_CHECKPOINT_FIELDS: Final = 12
@@ -49,7 +52,7 @@ class ExecutionTable:
 
     __slots__ = slots(
         TableRecord,
-        *("children", "checkpoint_bytes", "mailbox_bytes", "unread", "warning_bytes"),
+        *("children", "checkpoint_bytes", "mailbox_bytes", "places", "unread", "warning_bytes"),
         *("_mailbox", "_message_ids", "_past_bytes", "_past_message_ids", "_receivers"),
         without=("messages", "past_message_ids"),
     )
@@ -82,6 +85,8 @@ class ExecutionTable:
         """While it is being cancelled, the queues in which its children are cancelled too."""
         self.children: dict[str, int] = {}
         """The job id of each pending call, by the name of its checkpoint."""
+        self.places: dict[LimitKey, int] = {}
+        """How many unsettled `ACQUIRE` checkpoints have a place of each key."""
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
         self._mailbox: dict[str, list[Message]] = {}
         self._receivers: dict[str, OrderedDict[str, None]] = {}
@@ -237,6 +242,18 @@ class ExecutionTable:
         deadlines = [self.checkpoints[name].until_ms or FOREVER_MS for name in names]
         return min(deadlines, default=FOREVER_MS)
 
+    def resumes_ms(self, names: Collection[str], now_ms: int) -> int:
+        """Return when a wait for these pending checkpoints is due. A claim ends an `ACQUIRE`."""
+        acquires = any(self.checkpoints[name].acquisition is not None for name in names)
+        return now_ms if acquires else self.due_ms_of(names)
+
+    def awaited_acquire(self, now_ms: int) -> Checkpoint | None:
+        """Return the first `ACQUIRE` that it is suspended for, unless a deadline has passed."""
+        for name in self.waiting_for:
+            if self.checkpoints[name].acquisition is not None:
+                return self.checkpoints[name] if self.due_ms_of(self.waiting_for) > now_ms else None
+        return None
+
     def fits(self, level: int, size: int, from_mailbox: int = 0) -> bool:
         """Return whether the checkpoints may grow by `size` bytes, some of which are a message's.
 
@@ -254,6 +271,7 @@ class ExecutionTable:
             self._unindex(previous)
         self.checkpoints[name] = checkpoint
         self.checkpoint_bytes += checkpoint_bytes(checkpoint)
+        self._count_places(checkpoint, 1)
         if checkpoint.message_id:
             self._message_ids.add(checkpoint.message_id)
         if checkpoint.status is _PENDING:
@@ -262,7 +280,13 @@ class ExecutionTable:
             elif checkpoint.kind is CheckpointKind.RECEIVE:
                 self._receivers.setdefault(checkpoint.message, OrderedDict())[name] = None
 
+    def _count_places(self, checkpoint: Checkpoint, one: int) -> None:
+        if checkpoint.acquisition is not None:
+            for place in checkpoint.acquisition.places:
+                add_count(self.places, place, one)
+
     def _unindex(self, checkpoint: Checkpoint) -> None:
+        self._count_places(checkpoint, -1)
         self.checkpoint_bytes -= checkpoint_bytes(checkpoint)
         self.children.pop(checkpoint.name, None)
         receivers = self._receivers.get(checkpoint.message)
@@ -337,6 +361,7 @@ class ExecutionTable:
         for child_id in gone - {one.child[0] for one in checkpoints if one.child}:
             self.queues.pop(child_id, None)
         self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
+        self.places = {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)
         self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)
@@ -361,7 +386,15 @@ def checkpoint_bytes(checkpoint: Checkpoint) -> int:
     error = checkpoint.error
     if error is not None:
         texts += error.error_type + error.message + error.backtrace
-    return len(checkpoint.value) + _text_bytes(texts)
+    size = len(checkpoint.value) + _text_bytes(texts)
+    if checkpoint.acquisition is not None:
+        size += uses_bytes(checkpoint.acquisition.uses)
+    return size
+
+
+def uses_bytes(uses: Uses) -> int:
+    """Return what the uses of named limits add to a job or a checkpoint."""
+    return sum(_USE_BYTES + _text_bytes(use.limit + use.key) for use in uses)
 
 
 def message_bytes(message: Message) -> int:

@@ -1,8 +1,9 @@
 """The recent starts of a rate limit without a burst, which no period may have too many of.
 
-A start is counted at its lease, a little later than the worker could begin, because the delivery
-takes time. When the worker reports the real time, the start moves there. Otherwise a slow first
-delivery and a quick later one would bring two batches closer together than the period.
+A start counts with its cost. It is counted at its lease, a little later than the worker could
+begin, because the delivery takes time. When the worker reports the real time, the start moves
+there. Otherwise a slow first delivery and a quick later one would bring two batches closer together
+than the period.
 
 A limit of more than `_SLOTS` executions rounds times up to that part of its period. This bounds the
 memory, never allows more, and costs less than 1 % of the rate.
@@ -40,6 +41,11 @@ class StartWindow:
         """Return the (log time, count) pairs, oldest first."""
         return list(zip(self._times, self._counts, strict=True))
 
+    @property
+    def slots(self) -> int:
+        """How many distinct times it stores."""
+        return len(self._times)
+
     def used(self, rate: RateLimit, now_ms: int) -> int:
         """Count the starts that are less than a period old."""
         return self._total - sum(self._counts[: self._expired(rate, now_ms)])
@@ -62,20 +68,29 @@ class StartWindow:
             del self._counts[:expired]
         self._add(_expected_start_ms(rate, claimed_ms), count)
 
-    def move_start(self, rate: RateLimit, now_ms: int, claimed_ms: int, started_ms: int) -> None:
-        """Count a lease at the time at which it really started."""
+    def remove_leases(self, rate: RateLimit, claimed_ms: int, count: int) -> int:
+        """Undo `add_leases`, and return how many of them were still counted."""
         expected_ms = _expected_start_ms(rate, claimed_ms)
         place = bisect_left(self._times, expected_ms)
-        if place < len(self._times) and self._times[place] == expected_ms:
-            self._total -= 1
-            self._counts[place] -= 1
-            if not self._counts[place]:
-                del self._times[place]
-                del self._counts[place]
-        elif expected_ms + rate.per_ms > now_ms:
+        if place == len(self._times) or self._times[place] != expected_ms:
+            return 0
+        count = min(count, self._counts[place])
+        self._total -= count
+        self._counts[place] -= count
+        if not self._counts[place]:
+            del self._times[place]
+            del self._counts[place]
+        return count
+
+    def move_start(
+        self, rate: RateLimit, now_ms: int, claimed_ms: int, started_ms: int, count: int
+    ) -> None:
+        """Count a lease at the time at which it really started."""
+        removed = self.remove_leases(rate, claimed_ms, count)
+        if not removed and _expected_start_ms(rate, claimed_ms) + rate.per_ms > now_ms:
             return  # it was leased under another limit, and stays as it was counted
         if started_ms + rate.per_ms > now_ms:
-            self._add(_rounded_up(rate, started_ms), 1)
+            self._add(_rounded_up(rate, started_ms), count)
 
     def _expired(self, rate: RateLimit, now_ms: int) -> int:
         """Count the leading times that are at least a period old."""

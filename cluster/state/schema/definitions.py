@@ -172,7 +172,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     hold_key: bool | None = None
     deadline_ms: int = 0
     limits: Uses = ()
-    """Each lease needs all of these; see `apply.named_limits`."""
+    """Each lease needs all of these; see `apply.admission`."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

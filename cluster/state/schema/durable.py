@@ -218,12 +218,14 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     append: Append | None = None  # feature level 12
     shared: Shared = ()  # feature level 13
     activity: Activity | None = None  # feature level 13
-    uses: Uses = ()  # feature level 14, like the next two
-    """What an `ACQUIRE` asks for. It may have a deadline, like a `RECEIVE`."""
+    uses: Uses = ()  # feature level 14, like the next three
+    """What an `ACQUIRE` asks for."""
     has_turn: bool = False
     """The leader knows of no earlier waiter, so the `ACQUIRE` is granted if its limits allow it."""
     settles: bool = False
-    """`uses` has the real costs of the `ACQUIRE` `name`, or of the lease itself if that is ""."""
+    """`uses` has the real costs of the `ACQUIRE`, which is done."""
+    renews: bool = False
+    """If the `ACQUIRE` was granted to another lease, ask for it again."""
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -124,8 +124,6 @@ class LeaseShare(LimitRecord, frozen=True, tag=4):
     """The job's own uses, unless the lease is a resumption."""
     acquired: str = ""
     """The `ACQUIRE` checkpoint that was granted together with the lease."""
-    settled: bool = False
-    """The task has reported the real costs of `paid`."""
 
 
 AnyLimitRecord: TypeAlias = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare
@@ -141,3 +139,5 @@ class Acquisition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until it is settled.
     """
     settled: bool = False
+    token: int = 0
+    """The lease to which it was granted."""

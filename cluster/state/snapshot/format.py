@@ -16,6 +16,7 @@ from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration, StoreUse
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.named_limits import AnyLimitRecord
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import Recorded
@@ -160,6 +161,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.DECLARED_QUEUES, list[QueueDeclaration]),
         (sections.SERVED_QUEUES, list[str]),
         (sections.STORE_USES, list[StoreUse]),
+        (sections.LIMITS, list[AnyLimitRecord]),
         (sections.END, list[int]),
     )
 }

@@ -286,7 +286,7 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         return False
     if not record.waiting_for or record.cleanup is not None:  # which is due by its deadline
         return True
-    return execution.due_ms >= table.due_ms_of(record.waiting_for)
+    return execution.due_ms >= table.resumes_ms(record.waiting_for, 0)
 
 
 def _is_valid_checkpoint(checkpoint: Checkpoint) -> bool:
@@ -294,5 +294,6 @@ def _is_valid_checkpoint(checkpoint: Checkpoint) -> bool:
     return (
         all(0 <= time_ms <= MAX_TIME_MS for time_ms in times)
         and (checkpoint.child is not None) is (checkpoint.kind is CheckpointKind.CALL)
+        and (checkpoint.acquisition is not None) is (checkpoint.kind is CheckpointKind.ACQUIRE)
         and bool(checkpoint.message) is (checkpoint.kind is CheckpointKind.RECEIVE)
     )

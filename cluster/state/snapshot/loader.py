@@ -13,7 +13,6 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply.declarations import is_valid_queue_declaration
 from timeball.cluster.state.apply.notification_rules import is_valid_rule
-from timeball.cluster.state.apply.queues import has_valid_charge
 from timeball.cluster.state.apply.workers import is_valid_instruction
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
@@ -28,9 +27,9 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     window_class,
 )
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
+from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
@@ -56,6 +55,7 @@ from timeball.cluster.state.snapshot.format import (
     decode_frame,
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
+from timeball.cluster.state.snapshot.limit_loader import load_limit_record
 from timeball.cluster.state.snapshot.workflows import WorkflowLoader, dismantle_workflows
 from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
@@ -165,6 +165,8 @@ class SnapshotLoader(JobLoader):
             if not is_valid_queue_declaration(record):
                 refuse(f"the declaration of queue {record.queue!r} is invalid")
             store.declarations.queues[record.queue] = record
+        elif kind == sections.LIMITS:
+            load_limit_record(store, record)
         elif kind == sections.SERVED_QUEUES:
             store.served[record] = None
         elif kind == sections.STORE_USES:
@@ -257,18 +259,18 @@ class SnapshotLoader(JobLoader):
 
     def _configured(self, record: ConfiguredRecord) -> None:
         store = self._store
-        configured = ConfiguredQueue(
-            record.settings, record.version, record.charged, record.charged_ms
-        )
-        if record.starts is not None:
-            configured.window = StartWindow(record.starts)
-            store.start_windows += 1
+        configured = ConfiguredQueue(record.settings, record.version)
+        if (rate := record.settings.rate_limit) is not None:
+            configured.meter = RateMeter(rate, record.charged, record.charged_ms, record.starts)
+        store.start_windows += int(configured.has_window)
         if (
             record.name in store.configured
             or record.settings == DEFAULT_QUEUE_SETTINGS
             or not is_valid_queue(record.name, record.settings)
             or not 0 < record.version <= store.counters.configured
-            or not has_valid_charge(configured, store.log_time_ms)
+            or configured.has_window is (record.starts is None)
+            or not 0 <= record.charged <= (0 if rate is None else rate.burst * rate.per_ms)
+            or not (configured.meter is None or configured.meter.is_valid(store.log_time_ms))
         ):
             refuse(f"the settings of queue {record.name!r} are invalid")
         store.configured[record.name] = configured

@@ -29,6 +29,7 @@ STAGED_LETTER = 19
 DECLARED_QUEUES = 20
 SERVED_QUEUES = 21
 STORE_USES = 22
+LIMITS = 23
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
@@ -46,6 +47,7 @@ LEVELS: Final[dict[int, int]] = {
     DECLARED_QUEUES: feature_levels.DECLARED_QUEUES,
     SERVED_QUEUES: feature_levels.SERVED_QUEUES,
     STORE_USES: feature_levels.STORE_USES,
+    LIMITS: feature_levels.NAMED_LIMITS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

@@ -106,8 +106,9 @@ def _claim_fields(claim: RememberedClaim) -> tuple[Any, ...]:
 
 
 def _configured_fields(name: str, queue: ConfiguredQueue) -> tuple[Any, ...]:
-    fields = (name, queue.settings.stored(), queue.version, queue.charged, queue.charged_ms)
-    return fields if queue.window is None else (*fields, queue.window.stored())
+    charged, charged_ms, starts = (0, 0, None) if queue.meter is None else queue.meter.stored()
+    fields = (name, queue.settings.stored(), queue.version, charged, charged_ms)
+    return fields if starts is None else (*fields, starts)
 
 
 def _sections_before_jobs(store: Store) -> _Sections:
@@ -147,6 +148,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.DECLARED_QUEUES: list(store.declarations.queues.values()),
         sections.SERVED_QUEUES: list(store.served),
         sections.STORE_USES: list(store.store_uses.values()),
+        sections.LIMITS: store.limits.records(),
     }
 
 

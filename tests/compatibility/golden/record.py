@@ -12,6 +12,7 @@ import random
 import zlib
 from collections.abc import Iterator
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,7 @@ from timeball.cluster.state.schema.definitions import (
     Window,
 )
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -284,6 +286,57 @@ class Recorder:
             declare = operations.DeclareQueue(queue, "shop", limits, expected, rng.random() < 0.2)
             chosen = [self.with_id(declare), self.configure(), operations.ServeQueues([queue])]
             self.apply(self.entries[-1][0] + 1, chosen)
+
+    def record_named_limits(self, entries: int) -> None:
+        """Jobs and acquisitions that use limits, which are changed, held and deleted meanwhile."""
+        rng, durable_kind = self.rng, durable.CheckpointKind.ACQUIRE
+
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget())])
+
+        def uses():
+            names = rng.sample(["a", "b", "c"], rng.choice([1, 1, 2]))
+            return tuple(LimitUse(name, rng.choice(["", "k"]), rng.randrange(4)) for name in names)
+
+        def rate():
+            return rng.choice(
+                [None, RateLimit(9, 5_000, 0), RateLimit(300, 900, 0), RateLimit(5, 900, 4)]
+            )
+
+        for _ in range(entries):
+            name, key = rng.choice("abc"), rng.choice([None, "", "k"])
+            known = self.machine.limits.definitions.get(name)
+            allowance = Allowance(rng.choice([0, 3]), rate())
+            declare = operations.DeclareLimit(name, "app", allowance, known and known.declared)
+            paused = rng.random() < 0.2
+            changes = [
+                *[declare] * 4,
+                operations.ConfigureLimit(name, key, rng.choice([-1, 0, 2]), rate(), paused),
+                operations.ConfigureLimit(name, key, reset=True),
+                operations.HoldLimit(name, key, delay_ms=rng.choice([0, 700]), shorten=paused),
+                operations.DeleteLimit(name),
+            ]
+            job = operations.NewJob("limited", b"", options=Options(limits=uses()))
+            due = [one for _, bucket in self.machine.pending.upto(self.now_ms) for one in bucket]
+            wanted = [(x.job.id, x.nominal_ms) for x in due if x.job.queue == "limited"][-12:]
+            chosen = [rng.choice(changes), operations.CreateJobs("", [job])]
+            for one in [x for x in self.machine.leased.values() if x.job.queue == "limited"]:
+                hold, step = (one.job.id, one.nominal_ms, one.token), rng.choice("xy")
+                write = partial(durable.CheckpointWrite, *hold, kind=durable_kind)
+                writes = [
+                    write(step, uses=uses(), has_turn=rng.random() < 0.5, renews=step == "y"),
+                    write(rng.choice("xy"), uses=rng.choice([(), uses()]), settles=True),
+                ]
+                ends = [
+                    operations.Suspend([durable.Suspension(*hold, waiting_for=(step,))]),
+                    operations.Suspend([durable.Suspension(*hold, delay_ms=9, unstarted=True)]),
+                    operations.Release([hold], [one.token]),
+                    operations.Succeed([operations.Success(*hold, started_ms=self.now_ms)]),
+                ]
+                chosen += [operations.WriteCheckpoints(writes), *rng.sample(ends, rng.randrange(2))]
+            self.now_ms += rng.choice([1, 90, 400])
+            self.apply(
+                self.entries[-1][0] + 1, [*chosen, operations.Claim("w", "", 30_000, wanted)]
+            )
 
     def record_store_uses(self) -> None:
         """Append entries in which workers record their stores, before and after a reset."""
@@ -862,6 +915,7 @@ def main() -> None:
     recorder.record_large_values()
     recorder.record_store_uses()
     recorder.record_deadlines_and_pauses(60)
+    recorder.record_named_limits(150)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

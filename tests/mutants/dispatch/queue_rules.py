@@ -20,8 +20,8 @@ LIMITS = (
         "state-ignores-queue-limits",
         "The state machine enforces queue settings, whichever node leads.",
         f"{LEASES}::_lease",
-        "if store.configured and not admit(store, execution, claimed_ms):",
-        "if False:",
+        "if (may_have_uses or store.configured) and",
+        "if False and",
         [BY_COUNT, BY_KEY, "test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
     Mutant(
@@ -91,21 +91,22 @@ LIMITS = (
 )
 
 WINDOW = "cluster/state/model/start_window.py::StartWindow"
+METER = "cluster/state/model/rate_meter.py::RateMeter"
 RATES = (
     Mutant(
         "the-window-counts-nothing",
         "No period has more starts than a rate limit without a burst allows.",
-        f"{QUEUES}::admit",
-        "configured.window.add_leases(rate, now_ms, claimed_ms, 1)",
+        f"{METER}.add",
+        "self.window.add_leases(self.rate, now_ms, claimed_ms, cost)",
         "pass",
         ["test_no_period_has_more_starts_than_the_limit"],
     ),
     Mutant(
         "a-change-empties-the-window",
         "A changed rate limit counts the earlier starts.",
-        f"{QUEUES}::_carry_over",
-        "after.window = before.window",
-        "pass",
+        f"{METER}.carried_over",
+        "starts=self.window.stored()",
+        "starts=[]",
         ["test_changed_limit_counts_the_earlier_starts"],
     ),
     Mutant(
@@ -113,7 +114,7 @@ RATES = (
         "A start counts from the time that its worker reports.",
         f"{WINDOW}.move_start",
         "_rounded_up(rate, started_ms)",
-        "expected_ms",
+        "_expected_start_ms(rate, claimed_ms)",
         ["test_start_counts_from_the_time_that_its_worker_reports"],
     ),
     Mutant(
@@ -128,24 +129,24 @@ RATES = (
         "leases-charge-nothing",
         "Each lease is charged to the rate limit.",
         f"{QUEUES}::admit",
-        "_charge(configured, rate, now_ms) + rate.per_ms",
-        "_charge(configured, rate, now_ms)",
+        "meter.add(store.log_time_ms, claimed_ms, 1)",
+        "pass",
         ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
         "the-bucket-is-not-refilled",
         "The rate limit's bucket refills with time.",
-        f"{QUEUES}::_charge",
-        "configured.charged - passed_ms * rate.executions",
-        "configured.charged",
+        f"{METER}._charge",
+        "self._drained(self.charged_ms, now_ms)",
+        "0",
         ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
         "the-bucket-overflows",
         "No more than the burst is granted at once, however long the queue was idle.",
-        f"{QUEUES}::_charge",
-        "return max(configured.charged - passed_ms * rate.executions, 0)",
-        "return configured.charged - passed_ms * rate.executions",
+        f"{METER}._charge",
+        "max(self.charged - self._drained(self.charged_ms, now_ms), 0)",
+        "self.charged - self._drained(self.charged_ms, now_ms)",
         ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
@@ -154,7 +155,7 @@ RATES = (
         f"{QUEUES}::admit",
         "counts.leased_to_workers >= settings.max_concurrency:\n        return False\n",
         "counts.leased_to_workers >= settings.max_concurrency:\n"
-        "        configured.charged += 1_000\n"
+        "        configured.meter.charged += 1_000\n"
         "        return False\n",
         ["test_rate_limit_charges_released_leases_but_not_rejected_claims"],
     ),
@@ -162,8 +163,8 @@ RATES = (
         "a-change-fills-the-bucket",
         "Changing the settings does not refill the rate limit.",
         f"{QUEUES}::replace_settings",
-        "if known is not None:",
-        "if False:",
+        "if meter is None else",
+        "if True else",
         ["test_changing_queue_settings_does_not_refill_the_rate_limit"],
     ),
 )

@@ -254,8 +254,8 @@ RULES = (
         "rewind-leaves-rate-limits",
         "Rate limits refill after a repair.",
         f"{REWIND}::_rewind_the_rest",
-        "min(queue.charged_ms, now_ms)",
-        "queue.charged_ms",
+        "queue.meter.rewind(now_ms)",
+        "pass",
         ["test_rate_limits_and_the_catch_up_budget_refill_after_a_rewind"],
     ),
     Mutant(

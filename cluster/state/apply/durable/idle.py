@@ -27,6 +27,8 @@ def change(store: Store, execution: Execution, wanted: Activity) -> Activity:
             return Activity.ACTIVE
         set_activity(store, execution, Activity.IDLE)
         wanted = _admitted_as(store, execution)
+        if wanted is Activity.ACTIVE and not _has_places(store, execution):
+            wanted = Activity.RETURNING
     set_activity(store, execution, wanted)
     if wanted is Activity.IDLE:
         fail_deadlocked_calls(store, execution)
@@ -41,6 +43,7 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
     if table.activity is Activity.IDLE:
         counts.idle -= 1
         count_key(counts, job, 1)
+        store.limits.count_places(execution.token, 1)
         index.keys.discard(execution)
         index.keys.add_lease(execution)
     index.returning.pop(execution, None)
@@ -48,6 +51,7 @@ def set_activity(store: Store, execution: Execution, activity: Activity) -> None
     if activity is Activity.IDLE:
         counts.idle += 1
         count_key(counts, job, -1)
+        store.limits.count_places(execution.token, -1)
         index.keys.discard_lease(execution)
         if job.options.hold_key and has_limited_key(store, job):
             index.keys.add(execution)
@@ -73,3 +77,16 @@ def _admitted_as(store: Store, execution: Execution) -> Activity:
             return Activity.RETURNING
     is_full = 0 < settings.max_concurrency <= counts.leased_to_workers - len(returning)
     return Activity.RETURNING if is_full else Activity.ACTIVE
+
+
+def _has_places(store: Store, execution: Execution) -> bool:
+    """Return whether each named limit of an idle lease has a place that no active lease has."""
+    limits = store.limits
+    share = limits.shares.get(execution.token)
+    for place in () if share is None else share.places:
+        allowance = limits.allowance(*place)
+        if allowance is not None and allowance.max_concurrency:
+            returning = sum(limits.has_place(one, *place) for one in store.durable.returning)
+            if limits.leased(*place) - returning >= allowance.max_concurrency:
+                return False
+    return True

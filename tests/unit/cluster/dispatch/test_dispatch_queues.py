@@ -8,7 +8,6 @@ import random
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.apply.queues import rate_capacity
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
@@ -478,7 +477,7 @@ class RandomWorkload:
                     settings.state != "paused"
                     and not 0 < settings.max_concurrency <= len(held)
                     and not (key and 0 < settings.max_concurrency_per_key <= of_key)
-                    and (settings.rate_limit is None or rate_capacity(configured, world.now_ms))
+                    and (settings.rate_limit is None or configured.meter.capacity(world.now_ms))
                 ):
                     may.append(one)
             assert not may, (name, settings, len(due), world.dispatcher.held_back_by(name))

@@ -57,7 +57,7 @@ def test_no_period_has_more_starts_than_the_limit(mail, executions):
             reload(mail)
     gaps = [late - early for early, late in zip(starts, starts[executions:], strict=False)]
     assert 1_000 <= min(gaps) <= 1_020
-    assert len(mail.machine.configured["mail"].window.stored()) <= min(executions, 130)
+    assert len(mail.machine.configured["mail"].meter.window.stored()) <= min(executions, 130)
 
 
 @pytest.mark.parametrize("delay_ms", [0, 700])

@@ -1,0 +1,203 @@
+"""What a lease takes from named limits and from its queue's rate limit, and what it gives back.
+
+A lease is granted only if its queue and all its uses allow it, and then takes from all of them.
+A start pays the costs of its job. Every lease takes a place of each key, also a resumption.
+
+An `ACQUIRE` checkpoint adds uses. It is granted to the running lease if they fit and it has its
+turn. Otherwise the execution suspends, and its next lease is admitted together with them.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply import queues
+from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.model.records import Attempt, Execution
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import (
+    Checkpoint,
+    CheckpointStatus,
+    WriteStatus,
+)
+from timeball.cluster.state.schema.named_limits import (
+    Acquisition,
+    LeaseShare,
+    LimitKey,
+    LimitUse,
+    Uses,
+)
+from timeball.cluster.state.store import Store
+
+
+def uses_of(execution: Execution, now_ms: int) -> Uses:
+    """Return what the next lease of a scheduled execution needs, if it is granted at `now_ms`."""
+    uses, table = execution.job.options.limits, execution.table
+    if table is None or not (uses or table.places or table.waiting_for):
+        return uses
+    costs = {(use.limit, use.key): 0 if table.continues else use.cost for use in uses}
+    for place in _acquired_places(execution):
+        costs.setdefault(place, 0)
+    awaited = table.awaited_acquire(now_ms)
+    for use in () if awaited is None else _acquisition(awaited).uses:
+        costs[use.limit, use.key] = costs.get((use.limit, use.key), 0) + use.cost
+    return tuple([LimitUse(limit, key, cost) for (limit, key), cost in costs.items()])
+
+
+def obstacles_of(store: Store, execution: Execution, now_ms: int) -> list[Obstacle]:
+    """Return the keys that do not allow the next lease of a scheduled execution."""
+    found = [store.limits.obstacle(use, now_ms) for use in uses_of(execution, now_ms)]
+    return [one for one in found if one is not None]
+
+
+def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bool:
+    """Return whether all limits allow this lease now. If so, take its share of each."""
+    limits, now_ms = store.limits, store.log_time_ms
+    uses = uses_of(execution, now_ms)
+    if uses and claimed_ms > now_ms:
+        return False  # a hold or a pause may come before its due time
+    for use in uses:
+        if limits.obstacle(use, now_ms) is not None:
+            return False
+    if not queues.admit(store, execution, claimed_ms):
+        return False
+    if uses:
+        for use in uses:
+            limits.charge(use, now_ms)
+        awaited = None if execution.table is None else execution.table.awaited_acquire(now_ms)
+        if awaited is not None:
+            _grant(store, execution, awaited, token)
+        own = execution.job.options.limits
+        paid = () if queues.is_resumption(execution) else own
+        name = "" if awaited is None else awaited.name
+        limits.set_share(token, LeaseShare(token, _places(execution, own), paid, name), True)
+    return True
+
+
+def note_start(store: Store, execution: Execution, attempt: Attempt) -> None:
+    """Tell the rate limits when an attempt started, according to its worker."""
+    now_ms, claimed_ms, started_ms = store.log_time_ms, attempt.claimed_ms, attempt.started_ms
+    if (meter := queues.charged_meter(store, execution)) is not None:
+        meter.note_start(now_ms, claimed_ms, started_ms, 1)
+    if (share := store.limits.shares.get(attempt.token)) is not None:
+        for use in share.paid:
+            store.limits.correct(use, now_ms, claimed_ms, started_ms)
+
+
+def give_back(store: Store, execution: Execution) -> None:
+    """Return the costs of a lease that is about to end without having started."""
+    if store.level < feature_levels.UNUSED_LEASES or execution.token not in store.leased:
+        return
+    now_ms, claimed_ms = store.log_time_ms, execution.latest.claimed_ms
+    if (meter := queues.charged_meter(store, execution)) is not None:
+        meter.give_back(now_ms, claimed_ms, 1)
+    share, table = store.limits.shares.get(execution.token), execution.table
+    if share is None:
+        return
+    uses = share.paid
+    granted = None if table is None else table.checkpoints.get(share.acquired)
+    if granted is not None and granted.acquisition is not None:
+        uses += granted.acquisition.uses
+        reopen(store, execution, granted, granted.acquisition.uses)
+    for use in uses:
+        store.limits.correct(use, now_ms, claimed_ms)
+
+
+def try_acquire(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:
+    """Grant a pending `ACQUIRE` to the running lease, if all its uses fit. Return it as stored."""
+    if checkpoint.status is not CheckpointStatus.PENDING or checkpoint.acquisition is None:
+        return checkpoint
+    limits, now_ms, uses = store.limits, store.log_time_ms, checkpoint.acquisition.uses
+    for use in uses:
+        own_places = int(limits.has_place(execution, use.limit, use.key))
+        if limits.obstacle(use, now_ms, -own_places) is not None:
+            return checkpoint
+    for use in uses:
+        limits.charge(use, now_ms)
+    checkpoint = _grant(store, execution, checkpoint, execution.token)
+    share = limits.shares.get(execution.token) or LeaseShare(execution.token, ())
+    places = tuple(dict.fromkeys([*share.places, *_acquisition(checkpoint).places]))
+    if places:
+        limits.set_share(share.token, replace(share, places=places), not execution.is_idle)
+    store.touched.append(execution)
+    return checkpoint
+
+
+def reopen(store: Store, execution: Execution, checkpoint: Checkpoint, uses: Uses) -> Checkpoint:
+    """Make an `ACQUIRE` pending again."""
+    table = tables.table_of(store, execution)
+    head = checkpoint.name, checkpoint.kind, CheckpointStatus.PENDING, checkpoint.created_ms
+    pending = Checkpoint(*head, call_hash=checkpoint.call_hash, acquisition=Acquisition(uses))
+    table.put(pending)
+    table.recent_failures = [name for name in table.recent_failures if name != pending.name]
+    store.recharge(execution)
+    leave_places(store, execution)
+    return pending
+
+
+def settle(store: Store, execution: Execution, name: str, real: Uses) -> WriteStatus:
+    """Correct the costs of an `ACQUIRE`, and free its places.
+
+    An excess is charged even beyond the rate, because it has been spent.
+    """
+    table, now_ms = execution.table, store.log_time_ms
+    known = None if table is None else table.checkpoints.get(name)
+    if table is None or known is None or known.status is not CheckpointStatus.DONE:
+        return WriteStatus.INVALID
+    before = known.acquisition
+    if before is None:
+        return WriteStatus.OTHER_KIND
+    if before.settled:
+        return WriteStatus.DUPLICATE
+    uses = {(use.limit, use.key): use for use in before.uses + real}
+    if len(uses) > len(before.uses):
+        return WriteStatus.INVALID
+    for charged in before.uses:
+        excess = uses[charged.limit, charged.key].cost - charged.cost
+        if excess > 0:
+            store.limits.charge(replace(charged, cost=excess), now_ms)
+        else:
+            store.limits.correct(replace(charged, cost=-excess), now_ms, known.finished_ms)
+    table.put(replace(known, acquisition=Acquisition(tuple(uses.values()), (), True, before.token)))
+    if before.places:
+        leave_places(store, execution)
+    return WriteStatus.STORED
+
+
+def leave_places(store: Store, execution: Execution) -> None:
+    """Free the places of a lease that neither its job nor an unsettled `ACQUIRE` needs."""
+    share = store.limits.shares.get(execution.token)
+    if share is not None:
+        needed = _places(execution, share.paid + execution.job.options.limits)
+        places = tuple([place for place in share.places if place in needed])
+        store.limits.set_share(share.token, replace(share, places=places), not execution.is_idle)
+
+
+def _grant(store: Store, execution: Execution, checkpoint: Checkpoint, token: int) -> Checkpoint:
+    uses = _acquisition(checkpoint).uses
+    places: list[LimitKey] = []
+    for use in uses:
+        allowance = store.limits.allowance(use.limit, use.key)
+        if allowance is not None and allowance.max_concurrency:
+            places.append((use.limit, use.key))
+    acquisition = Acquisition(uses, tuple(places), token=token)
+    granted = replace(checkpoint, status=CheckpointStatus.DONE, acquisition=acquisition)
+    return tables.settle(store, execution, granted)
+
+
+def _places(execution: Execution, own: Uses) -> tuple[LimitKey, ...]:
+    places = [(use.limit, use.key) for use in own]
+    return tuple(dict.fromkeys(places + _acquired_places(execution)))
+
+
+def _acquired_places(execution: Execution) -> list[LimitKey]:
+    table = execution.table
+    return [] if table is None else sorted(table.places)
+
+
+def _acquisition(checkpoint: Checkpoint) -> Acquisition:
+    assert checkpoint.acquisition is not None
+    return checkpoint.acquisition

@@ -1,0 +1,143 @@
+"""Declaring, configuring, holding and deleting named limits. `admission` enforces them."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.indexes.named_limits import LIMIT_BYTES, key_bytes
+from timeball.cluster.state.schema.declarations import MAX_SUPERSEDED_LIMITS
+from timeball.cluster.state.schema.limits import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_TIME_MS
+from timeball.cluster.state.schema.named_limits import (
+    MAX_HOLD_MS,
+    MAX_LIMITS,
+    NO_OVERRIDE,
+    Allowance,
+    LimitDefinition,
+    Override,
+)
+from timeball.cluster.state.schema.operations import (
+    ConfigureLimit,
+    DeclareLimit,
+    DeleteLimit,
+    HoldLimit,
+)
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.validation import is_valid_allowance
+from timeball.cluster.state.store import Store
+
+
+def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
+    """Record what the code declares, if the leader's decision was based on the current state."""
+    before = store.limits.definitions.get(operation.name) or LimitDefinition(operation.name)
+    old, new, override = before.declared, operation.allowance, before.override
+    if old != operation.expected:
+        return ChangeStatus.UNCHANGED if old == new else ChangeStatus.OTHER_VERSION
+    # An operator's value stays, unless the code now asks for another one.
+    known = Allowance() if old is None or operation.force else old
+    if new.max_concurrency not in (0, known.max_concurrency):
+        override = replace(override, max_concurrency=-1)
+    if new.rate_limit not in (None, known.rate_limit):
+        override = replace(override, rate_limit=None)
+    earlier = [each for each in (old, *before.superseded) if each is not None and each != new]
+    superseded = tuple(earlier[:MAX_SUPERSEDED_LIMITS])
+    changes = {"app": operation.app, "declared": new, "superseded": superseded}
+    return _define(store, replace(before, override=override, **changes))
+
+
+def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:
+    """Change the override of a whole limit, or of one key."""
+    limits, name, key = store.limits, operation.name, operation.key
+    definition = limits.definitions.get(name)
+    has_allowance = operation.max_concurrency != -1 or operation.rate_limit is not None
+    if definition is None and (key is not None or not has_allowance):
+        return ChangeStatus.UNKNOWN
+    if key is None:
+        definition = definition or LimitDefinition(name)
+        override = _changed(definition.override, operation)
+        return _define(store, replace(definition, override=override))
+    before = limits.override(name, key) or NO_OVERRIDE
+    override = _changed(before, operation)
+    if not is_valid_override(key, override):
+        return ChangeStatus.INVALID
+    if override == before:
+        return ChangeStatus.UNCHANGED
+    # A pause may go beyond the room for new work: an operator needs it when the cluster is full.
+    size = key_bytes(key)
+    has_room = store.memory.fits(size) if override.paused else size <= store.memory.free
+    if before is NO_OVERRIDE and not has_room:
+        return ChangeStatus.NO_MEMORY
+    limits.set_override(name, key, None if override == NO_OVERRIDE else override)
+    return ChangeStatus.CHANGED
+
+
+def _changed(before: Override, operation: ConfigureLimit) -> Override:
+    before = NO_OVERRIDE if operation.reset else before
+    places = operation.max_concurrency
+    return Override(
+        before.max_concurrency if places == -1 else places,
+        operation.rate_limit or before.rate_limit,
+        before.paused if operation.paused is None else operation.paused,
+    )
+
+
+def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
+    """Set the time before which a limit, or one key of it, grants nothing."""
+    limits, name, key, now_ms = store.limits, operation.name, operation.key, store.log_time_ms
+    definition = limits.definitions.get(name)
+    if definition is None:
+        return ChangeStatus.UNKNOWN
+    if len(key or "") > MAX_KEY_CHARS:
+        return ChangeStatus.INVALID
+    held = definition if key is None else limits.state(name, key)
+    before_ms = max(0 if held is None else held.held_until_ms, now_ms)
+    until_ms = max(operation.until_ms or now_ms + operation.delay_ms, now_ms)
+    until_ms = min(until_ms, now_ms + MAX_HOLD_MS, MAX_TIME_MS)
+    if until_ms == before_ms or (until_ms < before_ms and not operation.shorten):
+        return ChangeStatus.UNCHANGED
+    if key is None:
+        limits.define(replace(definition, held_until_ms=until_ms))
+    elif held is None and not store.memory.fits(key_bytes(key)):
+        return ChangeStatus.NO_MEMORY
+    else:
+        limits.hold(name, key, now_ms, until_ms)
+    return ChangeStatus.CHANGED
+
+
+def delete_limit(store: Store, operation: DeleteLimit) -> ChangeStatus:
+    """Delete a limit with its overrides."""
+    if operation.name not in store.limits.definitions:
+        return ChangeStatus.UNKNOWN
+    store.limits.delete(operation.name)
+    return ChangeStatus.CHANGED
+
+
+def _define(store: Store, definition: LimitDefinition) -> ChangeStatus:
+    """A new limit may use all of the budget, because jobs that fill it may be waiting for it."""
+    definitions = store.limits.definitions
+    before = definitions.get(definition.name)
+    if not is_valid_definition(definition):
+        return ChangeStatus.INVALID
+    if definition == before:
+        return ChangeStatus.UNCHANGED
+    if before is None and len(definitions) >= MAX_LIMITS:
+        return ChangeStatus.FULL
+    if before is None and not store.memory.fits(LIMIT_BYTES):
+        return ChangeStatus.NO_MEMORY
+    store.limits.define(definition)
+    return ChangeStatus.CREATED if before is None else ChangeStatus.CHANGED
+
+
+def is_valid_definition(definition: LimitDefinition) -> bool:
+    """Check the names and the allowances."""
+    return (
+        0 < len(definition.name) <= MAX_QUEUE_CHARS
+        and len(definition.app) <= MAX_QUEUE_CHARS
+        and len(definition.superseded) <= MAX_SUPERSEDED_LIMITS
+        and is_valid_allowance(definition.declared or Allowance())
+        and is_valid_override("", definition.override)
+    )
+
+
+def is_valid_override(key: str, override: Override) -> bool:
+    """Check a key and its override."""
+    return len(key) <= MAX_KEY_CHARS and is_valid_allowance(override.over(Allowance()))
