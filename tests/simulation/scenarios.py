@@ -97,6 +97,7 @@ def durable_runs(
     restarts: int = 0,
     cancelled: float = 0.0,
     keyed: float = 0.0,
+    paused: float = 0.0,
     races: tuple[int, ...] = (),
 ) -> Scenario:
     """Durable executions with these stages, whose workers misbehave at this rate."""
@@ -115,6 +116,7 @@ def durable_runs(
     patches = [(durable, "random_program", program), (DurableWorker, "misbehaves", misbehaves)]
     patches += [(durable, "MAX_STALL_MS", 4_000), (durable, "CANCELLED_SHARE", cancelled)]
     patches.append((durable, "KEYED_SHARE", keyed))
+    patches += [(durable, "PAUSE_RATE", paused), (durable, "DEADLINE_SHARE", 0.0)]
     return Scenario(3, patches=patches, directors=3)
 
 
@@ -204,6 +206,7 @@ MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], re
 RACES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, x) for x in "aab"], races=(1,))
 CALLS = durable_runs([Step("call", child=Program("", [[Step("sleep", 400)]]))])
 CLEANUPS = durable_runs([Step("value")], [Step("value")], cancelled=1.0)
+PAUSES = durable_runs([Step("sleep", 300)], [Step("sleep", 300)], paused=1.0)
 HELD_KEYS = durable_runs(
     [Step("call", child=Program("", [[Step("sleep", 900)]]), inherit=True)], keyed=1.0
 )
@@ -282,6 +285,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "call-creates-two-children": (CALLS, {"child_once"}),
     "cancel-skips-the-cleanup": (CLEANUPS, {"cleanup"}),
     "waits-outlive-the-cancellation": (CLEANUPS, {"cleanup"}),
+    "pause-withholds-nothing": (PAUSES, {"paused_run"}),
+    "deadline-needs-a-claim": (CLEANUPS, {"suspended"}),
     "waiting-holder-frees-its-key": (HELD_KEYS, {"held_key"}),
     "holder-blocks-its-children": (HELD_KEYS, {"deadlock"}),
     "progress-renews-nothing": (STEPS, {"renewal"}),

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 
 from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.cluster.api.views import executions as views
+from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.state.apply import checkpoints, children, jobs
 from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.model.durable import ExecutionTable
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Checkpoint
@@ -148,4 +150,6 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],
     "call-creates-two-children": _call_creates_two_children,
     "full-budget-deadlocks": _full_budget_deadlocks,
+    "pause-withholds-nothing": lambda: [(Execution, "is_paused", False)],
+    "deadline-needs-a-claim": lambda: [(DeadlineTimer, "next_ms", lambda _: None)],
 }

@@ -71,6 +71,8 @@ def _judge(
     find: Callable[[Identity], Execution | None],
     was_purged: Callable[[int, int], bool],
 ) -> Verdict:
+    if dead.reason == "deadline_exceeded":  # no child has a deadline
+        return Verdict.UNHANDLED
     if dead.state is not ExecutionState.DEAD:
         return Verdict.HANDLED
     if dead.table is None or (link := dead.table.parent) is None or not dead.table.failure_reported:

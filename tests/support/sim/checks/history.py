@@ -191,6 +191,8 @@ class History:
                 self.unhandled.died(execution)
             elif facts.outcome:
                 self._ends.append(self.index)
+                if execution.reason == "deadline_exceeded":
+                    self.unhandled.died(execution)
 
     def _note_ids(self, state: StateMachine) -> None:
         store = state._store

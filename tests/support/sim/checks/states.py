@@ -23,6 +23,7 @@ def find_violations(state: StateMachine, index: int, touched: list[Any]) -> Iter
             yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
         if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
             yield f"held_key: {execution.job.id} is leased while another execution holds its key"
+        yield from _ignores_pause_or_deadline(state, index, execution)
     settings = [one.job.options.debounce for one in state.leased.values()]
     keys = [debounce.key for debounce in settings if debounce is not None]
     if len(keys) > len(set(keys)):
@@ -56,6 +57,19 @@ def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> It
         if len(leased) > 1 and newest // NUMBERED_PER_ENTRY == index and not edited:
             nominals = sorted(execution.nominal_ms for execution in leased)
             yield f"overlap: {job_id}: {nominals} are leased under {job.timetable.overlap}"
+
+
+def _ignores_pause_or_deadline(state: StateMachine, index: int, run: Execution) -> Iterator[str]:
+    table, now_ms, duration_ms = run.table, state.log_time_ms, run.job.options.deadline_ms
+    is_new_lease = run.token // NUMBERED_PER_ENTRY == index
+    if is_new_lease and table and table.pause and table.pause.since_ms < now_ms:
+        yield f"paused_run: {run.job.id} is leased although it is paused"
+    at_ms = ((table and table.deadline_from_ms) or run.nominal_ms) + duration_ms
+    is_limited = duration_ms > 0 and not (run.cancel_requested or run.finished_ms)
+    if is_limited and is_new_lease and at_ms <= now_ms:
+        yield f"job_deadline: {run.job.id} is leased {now_ms - at_ms} ms after its deadline"
+    if state.deadlines.times.get(run) != (at_ms if is_limited else None):
+        yield f"job_deadline: the index does not have the deadline of {run.job.id}"
 
 
 def _has_missed_its_cleanup(execution: Execution) -> bool:

@@ -24,6 +24,9 @@ CANCELLED_SHARE = 0.15
 KEYED_SHARE = 0.3
 """Of the runs hold one concurrency key, whose limit is 1."""
 FORCED_SHARE = 0.1
+DEADLINE_SHARE = 0.15
+"""Of the runs have a deadline. Half of those that must be cancelled get one instead."""
+PAUSE_RATE = 0.08
 MAX_STALL_MS = 30_000
 """How long a run may go without a delivery once the faults have ended."""
 
@@ -121,6 +124,8 @@ class Director(DurableClient):
             program.stages[rng.randrange(2)].append(Step("call", child=endless))
             cancel_ms = self.around.true_ms() + rng.randint(0, 4_000)
         key = {"concurrency_key": "k", "hold_key": True} if await self._may_hold_key() else {}
+        if rng.random() < (DEADLINE_SHARE if cancel_ms is None else 0.5):
+            key, cancel_ms = {**key, "deadline_ms": rng.randint(1, 4_000)}, None
         job = job_of(program, idempotency_key=label, **key)
         created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
         if isinstance(created, messages.Problem):
@@ -165,6 +170,7 @@ class Director(DurableClient):
                 await self._cancel(view.job_id)
             else:
                 await self._act(view)
+                await self._pause_or_resume(view)
             await asyncio.sleep(rng.choice([0.05, 0.3, 1.0]))
             if view.waiting_for and rng.random() < 0.4:
                 table = await self.read_one(
@@ -194,6 +200,14 @@ class Director(DurableClient):
                 self.checker.counts["races with a timeout"] += 1
                 await asyncio.sleep(max(left_ms + rng.randint(-12, 4), 0) / 1000)
                 await self._send_message(wait.message)
+
+    async def _pause_or_resume(self, view: messages.ExecutionView) -> None:
+        is_over = self.around.true_ms() >= self.around.ends_ms
+        if self.rng.random() < ((0.3 + is_over) if view.paused else PAUSE_RATE * (not is_over)):
+            action = "resume" if view.paused else "pause"
+            path = f"/v1/executions/{view.execution_id}/{action}"
+            answer = await self.send("POST", path, messages.PauseChanged)
+            self.checker.counts[f"{action}s"] += getattr(answer, "status", "") == "changed"
 
     async def _send_message(self, name: str) -> None:
         run, message_id = self._run, self.new_id()
@@ -261,6 +275,7 @@ class Director(DurableClient):
 
     async def _close(self, view: messages.ExecutionView) -> None:
         self.checker.counts[view.state] += 1
+        self.checker.counts["missed deadlines"] += view.reason == "deadline_exceeded"
         self.checker.check_annotations(view)
         if self._refused is not None:
             await self._send_message(self._refused.name)

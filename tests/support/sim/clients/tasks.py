@@ -97,9 +97,12 @@ class TaskWorkload:
             await self._set_quota()
         probe = asyncio.create_task(self._probe())
         probe.add_done_callback(self.around.loop.report)
+        pauses = asyncio.create_task(self._pause_and_resume())
+        pauses.add_done_callback(self.around.loop.report)
         await asyncio.gather(self._trickle(), self._wave())
         has_drained = await self._wait_for_the_end()
         probe.cancel()
+        pauses.cancel()
         if has_drained:
             await self._check_recovery()
             await self._wait_for_readers()
@@ -183,6 +186,21 @@ class TaskWorkload:
                 if execution_id not in self.checker.ended:
                     self.around.violated(f"task_message: {execution_id} refuses it: {error}")
                 return
+
+    async def _pause_and_resume(self) -> None:
+        """A pause without a response may take effect late, so the state says what is paused."""
+        rng = random.Random(self.rng.random())
+        while True:
+            await asyncio.sleep(rng.uniform(0.1, 2))
+            durable = [name for name, queue in self.checker.unfinished.items() if queue != PLAIN]
+            with contextlib.suppress(*_TEMPORARY, NotFound):
+                for name in durable:
+                    run = self.checker.state.execution(*map(int, name.split("-")))
+                    if run is not None and run.is_paused:
+                        await self._client.resume_execution(name)
+                if durable and self._left_s() > 0:
+                    changed = await self._client.pause_execution(rng.choice(durable))
+                    self.checker.counts["runs paused"] += changed.status == "changed"
 
     # --- waiting -------------------------------------------------------------------------------
 
