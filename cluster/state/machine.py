@@ -42,6 +42,7 @@ from timeball.cluster.state.apply.declarations import declare_job, declare_queue
 from timeball.cluster.state.apply.durable import room
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.retention import trim
+from timeball.cluster.state.apply.send_or_start import send_or_start
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.indexes.durable import Need
@@ -233,6 +234,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Notify: notification_rules.notify,
     operations.WriteCheckpoints: checkpoints.write_checkpoints,
     operations.SendMessage: checkpoints.send_message,
+    operations.SendOrStart: send_or_start,
     operations.Suspend: suspension.suspend,
     operations.EndSleep: suspension.end_sleep,
     operations.Annotate: annotate,

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import admission, budget, children, leases
 from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables
 from timeball.cluster.state.apply.durable.endings import abandon
+from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.model.durable import (
@@ -37,6 +38,7 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.named_limits import Acquisition
 from timeball.cluster.state.schema.operations import Release, SendMessage, WriteCheckpoints
+from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, IS_OPEN, reply_in
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
 from timeball.cluster.state.schema.streams import MAX_STREAMS, Append
 from timeball.cluster.state.schema.validation import are_valid_uses
@@ -103,8 +105,10 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if len(item.value) > durable.MAX_VALUE_BYTES:
         return Written(WriteStatus.TOO_LARGE)
     table, checkpoint = execution.table or _NO_TABLE, _new_checkpoint(item, store.log_time_ms)
-    message = table.first_message(item.message)
-    if message is not None:
+    message = table.first_message(item.message) if item.kind is CheckpointKind.RECEIVE else None
+    if item.message == CLOSE and store.level >= feature_levels.SEND_OR_START:
+        message, checkpoint = None, _closing(table, checkpoint)
+    elif message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     size = checkpoint_bytes(checkpoint)
     from_mailbox = 0 if message is None else message_bytes(message)
@@ -136,10 +140,18 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if table.streams is not None:
         table.streams.keep()
+    if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
+        announce(store, execution, reply[1])
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
     suspend = room.should_suspend(store, execution, size) or _is_about_to_clean_up(execution)
     renewed = _renew_attempts(store, execution, item.name)
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
+
+
+def _closing(table: ExecutionTable, receive: Checkpoint) -> Checkpoint:
+    """The mailbox closes in the entry that finds it empty, so no message falls in between."""
+    value, status = IS_OPEN if table.unread else IS_CLOSED, CheckpointStatus.DONE
+    return replace(receive, status=status, finished_ms=receive.created_ms, until_ms=0, value=value)
 
 
 def _ends_items(store: Store, execution: Execution, item: CheckpointWrite, size: int) -> bool:
@@ -197,12 +209,18 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
         and (not (item.value or item.drop) or kind is CheckpointKind.VALUE)
         and bool(item.uses) is (kind is CheckpointKind.ACQUIRE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
-        and (_is_name(item.message) if kind is CheckpointKind.RECEIVE else not item.message)
+        and _has_valid_message(store, item)
         and (item.child is not None) is (kind is CheckpointKind.CALL)
         and (item.child is not None or not item.shared)
         and len({name for _, name in item.shared}) == len(item.shared) <= MAX_STREAMS
         and (item.child is None or children.is_valid_child(store, item.child))
     )
+
+
+def _has_valid_message(store: Store, item: CheckpointWrite) -> bool:
+    if item.kind is CheckpointKind.VALUE and reply_in(item.message):
+        return store.level >= feature_levels.REQUESTS and _is_name(item.message)
+    return _is_name(item.message) if item.kind is CheckpointKind.RECEIVE else not item.message
 
 
 def _is_name(text: str) -> bool:
@@ -212,7 +230,9 @@ def _is_name(text: str) -> bool:
 def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
     if item.kind is CheckpointKind.VALUE:
         head = item.name, item.kind, CheckpointStatus.DONE
-        return Checkpoint(*head, now_ms, now_ms, item.value, call_hash=item.call_hash)
+        return Checkpoint(
+            *head, now_ms, now_ms, item.value, message=item.message, call_hash=item.call_hash
+        )
     until_ms = item.until_ms
     if not until_ms and item.delay_ms >= 0:
         until_ms = min(now_ms + item.delay_ms, limits.MAX_TIME_MS)
@@ -240,10 +260,23 @@ def send_message(store: Store, operation: SendMessage) -> Written:
     if request_id and find_receipt(store, request_id) is not None:
         return Written(WriteStatus.DUPLICATE)
     written = _send(store, operation)
-    if request_id and written.status is WriteStatus.STORED:
-        recipient = Recorded(b"", msgspec.msgpack.encode((operation.job, operation.nominal_ms)), "")
-        store.receipts.add(Receipt(request_id, store.log_time_ms, recipient))
+    if written.status is WriteStatus.STORED:
+        keep_receipt(store, request_id, operation.job, operation.nominal_ms)
     return written
+
+
+def keep_receipt(store: Store, request_id: str, job: int, nominal_ms: int) -> None:
+    """Record the recipient of a message, if its operation has a request id."""
+    if request_id:
+        recipient = Recorded(b"", msgspec.msgpack.encode((job, nominal_ms)), "")
+        store.receipts.add(Receipt(request_id, store.log_time_ms, recipient))
+
+
+def refusal_of_message(message: Message) -> Written | None:
+    """Return why no execution would accept a message."""
+    if not (_is_name(message.name) and _is_name(message.id)):
+        return Written(WriteStatus.INVALID)
+    return Written(WriteStatus.TOO_LARGE) if len(message.value) > durable.MAX_VALUE_BYTES else None
 
 
 def _send(store: Store, operation: SendMessage) -> Written:
@@ -253,14 +286,13 @@ def _send(store: Store, operation: SendMessage) -> Written:
     table = execution.table or _NO_TABLE
     if table.has_message(operation.message_id):
         return Written(WriteStatus.DUPLICATE)
-    if execution.state in TERMINAL:
+    if execution.state in TERMINAL or table.is_closed:
         return Written(WriteStatus.FINISHED)
-    has_names = _is_name(operation.name) and _is_name(operation.message_id)
-    if not has_names or execution.job.options.workflow is not None:
+    if execution.job.options.workflow is not None:
         return Written(WriteStatus.INVALID)
-    if len(operation.value) > durable.MAX_VALUE_BYTES:
-        return Written(WriteStatus.TOO_LARGE)
     message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    if (refusal := refusal_of_message(message)) is not None:
+        return refusal
     if (receive := _receiver(store, execution, table, message)) is not None:
         return _deliver(store, execution, table, _received(receive, message))
     return _keep(store, execution, table, message)

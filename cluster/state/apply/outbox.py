@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.job_updates import put_job
+from timeball.cluster.state.apply.send_or_start import send_or_start
 from timeball.cluster.state.apply.workflows.graphs import take_draft
 from timeball.cluster.state.apply.workflows.lifecycle import create_workflow
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -24,7 +25,7 @@ from timeball.cluster.state.schema.outbox import (
     NamedChange,
     RowReceipt,
 )
-from timeball.cluster.state.schema.results import NO_ROOM, Changed, ChangeStatus
+from timeball.cluster.state.schema.results import NO_ROOM, Changed, ChangeStatus, Written
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.store import Store
 
@@ -35,7 +36,7 @@ _TEMPORARY: Final = NO_ROOM | {ChangeStatus.DRAINING, ChangeStatus.TOO_MANY_REQU
 
 def send_row(
     store: Store, operation: SendRow
-) -> RowReceipt | Created | WorkflowResult | Changed | None:
+) -> RowReceipt | Created | WorkflowResult | Changed | Written | None:
     """Return the row's receipt, or the refusal of its content; None if it is stale."""
     key, work, receipts = operation.key, operation.workflow or operation.job, store.outbox
     known = receipts.find(key)
@@ -43,7 +44,7 @@ def send_row(
     if operation.after and receipts.find(operation.after) is None:
         is_current = False
     is_full = len(receipts.held) >= store.settings.idempotency_keys_held
-    if (work is None and operation.schedule is None) or not 0 < len(key) <= MAX_KEY_CHARS:
+    if not (work or operation.schedule or operation.message) or not 0 < len(key) <= MAX_KEY_CHARS:
         return Created(CreateStatus.INVALID, 0, 0)
     if known is not None or not is_current or is_full:
         if isinstance(work, CreateWorkflow):
@@ -63,13 +64,21 @@ def send_row(
         # A refusal has a receipt too: after later changes, a repeat might be applied.
         receipt = RowReceipt(key, SCHEDULE_ROW, int(status))
     else:
-        assert work is not None
-        created = jobs.create(store, work)
+        created = _create_or_send(store, operation)
+        if isinstance(created, Written):
+            return created
         if not created.job or created.status is CreateStatus.REJECTED:
             return created
         receipt = RowReceipt(key, created.job, int(created.status), created.nominal_ms)
     receipts.put(receipt)
     return receipt
+
+
+def _create_or_send(store: Store, row: SendRow) -> Created | Written:
+    if row.message is not None:
+        return send_or_start(store, row.message)
+    assert row.job is not None
+    return jobs.create(store, row.job)
 
 
 def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> ChangeStatus:

@@ -11,12 +11,14 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import admission, checkpoints, cleanup, leases
 from timeball.cluster.state.apply.budget import may_grow, shed_details
 from timeball.cluster.state.apply.durable import deadlocks, overdraft, room, tables
+from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.requests import kept_replies
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import feature_levels, limits
@@ -144,12 +146,16 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     """Begin the next generation, with a new attempt budget. Unfinished children go on."""
     table, now_ms = tables.table_of(store, execution), store.log_time_ms
     size_before = table.size
+    kept = kept_replies(table.replies())
     table.clear()
+    for reply in kept:
+        table.put(reply)
     table.generation += 1
     execution.attempts_used = 0
     kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
     overdraft.repay(store, execution, size_before - table.size)
+    announce(store, execution)
 
 
 def end_sleep(store: Store, operation: EndSleep) -> ChangeStatus:

@@ -9,6 +9,7 @@ from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.durable import Activity
+from timeball.cluster.state.schema.requests import awaited_by
 
 
 class Need(NamedTuple):
@@ -49,6 +50,8 @@ class DurableIndex:
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""
+        self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
+        """The suspended executions that wait for a reply, by its job and its request's id."""
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -56,6 +59,7 @@ class DurableIndex:
         assert table is not None
         if table.suspended:
             self.suspended += 1
+            self.add_awaiting(execution)
         if table.abandoned:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
@@ -68,6 +72,21 @@ class DurableIndex:
             self.keys.add_lease(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
+
+    def add_awaiting(self, execution: Execution) -> None:
+        """List a suspended execution under each reply that it waits for."""
+        for job, message_id in _awaited_replies(execution):
+            self.awaiting.setdefault(job, {}).setdefault(message_id, {})[execution] = None
+
+    def remove_awaiting(self, execution: Execution) -> None:
+        """Undo `add_awaiting`."""
+        for job, message_id in _awaited_replies(execution) if self.awaiting else ():
+            by_id = self.awaiting[job]
+            del by_id[message_id][execution]
+            if not by_id[message_id]:
+                del by_id[message_id]
+            if not by_id:
+                del self.awaiting[job]
 
     def add_debt(self, execution: Execution, size: int) -> None:
         """Raise or lower the debt of an execution that has a table."""
@@ -91,3 +110,10 @@ class DurableIndex:
             self.add_debt(execution, -table.debt)
             self.holders.pop(execution, None)
             table.overdraws = False
+
+
+def _awaited_replies(execution: Execution) -> set[tuple[int, str]]:
+    table = execution.table
+    assert table is not None
+    found = (awaited_by(table.checkpoints[name].message) for name in table.waiting_for)
+    return {(one.job, one.message_id) for one in found if one is not None}

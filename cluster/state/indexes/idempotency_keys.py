@@ -114,6 +114,8 @@ class IdempotencyKeys:
         """Keys with a window, by window class, in creation order."""
         self._of_jobs: list[dict[int, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
         """Keys held until their job ends, by job id, for as long as the job is stored."""
+        self._covered: dict[KeyName, IdempotencyKey] = {}
+        """Keys with a window whose name a job holds until its end. They count again after it."""
         self.windowed = 0
         """How many keys with a window are in memory."""
         self.size = 0
@@ -161,7 +163,10 @@ class IdempotencyKeys:
     def _name(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
         known = shard.get(record.name)
-        if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):
+        if known is not None and known.window_ms == UNTIL_ENDED:
+            shard = self._covered
+            known = shard.get(record.name)
+        if known is None or known.job < record.job:
             shard[record.name] = record
 
     def trim(self, now_ms: int, limit: int, steps: int) -> int:
@@ -199,6 +204,10 @@ class IdempotencyKeys:
         shard = self._shards[hash(record.name) % _SHARDS]
         if shard.get(record.name) is record:
             del shard[record.name]
+            if self._covered and record.name in self._covered:
+                shard[record.name] = self._covered.pop(record.name)
+        elif self._covered and self._covered.get(record.name) is record:
+            del self._covered[record.name]
 
     def rewind(self, now_ms: int) -> None:
         """Adjust keys after log time was set back, which can revive expired keys.
@@ -227,8 +236,12 @@ class IdempotencyKeys:
         return self._of_jobs[_shard(job_id)].get(job_id)
 
     def hold(self, record: IdempotencyKey) -> None:
-        """Hold a name, which must be free."""
-        self._shards[hash(record.name) % _SHARDS][record.name] = record
+        """Hold a name that no other job holds until its end."""
+        shard = self._shards[hash(record.name) % _SHARDS]
+        known = shard.get(record.name)
+        if known is not None:
+            self._covered[record.name] = known
+        shard[record.name] = record
         self.held += 1
 
     def release(self, job_id: int) -> None:

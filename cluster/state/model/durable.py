@@ -34,6 +34,7 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.layouts import slots
 from timeball.cluster.state.schema.named_limits import LimitKey, Uses
+from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, reply_in
 
 TABLE_BYTES: Final = 1_500
 """An empty table, with its parent."""
@@ -54,6 +55,7 @@ class ExecutionTable:
         TableRecord,
         *("children", "checkpoint_bytes", "mailbox_bytes", "places", "unread", "warning_bytes"),
         *("_mailbox", "_message_ids", "_past_bytes", "_past_message_ids", "_receivers"),
+        *("is_closed", "_replies"),
         without=("messages", "past_message_ids"),
     )
 
@@ -95,6 +97,10 @@ class ExecutionTable:
         self._past_message_ids: tuple[str, ...] = ()
         """The latest messages that earlier generations received."""
         self._past_bytes = 0
+        self._replies: dict[str, str] = {}
+        """The checkpoint that has the reply to a message, by the id of that message."""
+        self.is_closed = False
+        """A checkpoint has closed the mailbox."""
         self.warnings: tuple[str, ...] = ()
         """The latest distinct ones, oldest first."""
         self.warning_bytes = 0
@@ -237,6 +243,19 @@ class ExecutionTable:
         """Return whether a message with this id is unread or was received."""
         return message_id in self._message_ids
 
+    def is_past(self, message_id: str) -> bool:
+        """Return whether an earlier generation has received this message."""
+        return message_id in self._past_message_ids
+
+    def reply_to(self, message_id: str) -> Checkpoint | None:
+        """Return the first reply to a message."""
+        name = self._replies.get(message_id)
+        return None if name is None else self.checkpoints[name]
+
+    def replies(self) -> list[tuple[str, Checkpoint]]:
+        """Return the replies with the ids of their messages, oldest first."""
+        return [(key, self.checkpoints[name]) for key, name in self._replies.items()]
+
     def due_ms_of(self, names: Iterable[str]) -> int:
         """Return the earliest deadline of these pending checkpoints, or `FOREVER_MS`."""
         deadlines = [self.checkpoints[name].until_ms or FOREVER_MS for name in names]
@@ -274,6 +293,11 @@ class ExecutionTable:
         self._count_places(checkpoint, 1)
         if checkpoint.message_id:
             self._message_ids.add(checkpoint.message_id)
+        elif checkpoint.message == CLOSE:
+            self.is_closed |= checkpoint.value == IS_CLOSED
+        elif checkpoint.kind is CheckpointKind.VALUE and (reply := reply_in(checkpoint.message)):
+            self._replies.setdefault(reply[1], name)
+            self._message_ids.add(reply[1])
         if checkpoint.status is _PENDING:
             if checkpoint.child is not None:
                 self.children[name] = checkpoint.child[0]
@@ -333,7 +357,7 @@ class ExecutionTable:
     def drop(self, names: set[str]) -> None:
         """Remove checkpoints. The messages that they received return to the mailbox's front."""
         dropped = [self.checkpoints[name] for name in names if name in self.checkpoints]
-        if any(one.message_id for one in dropped):
+        if any(one.message_id or _is_indexed_once(one) for one in dropped):
             returned = [
                 Message(one.message, one.message_id, one.value, one.finished_ms)
                 for one in self.checkpoints.values()
@@ -364,6 +388,7 @@ class ExecutionTable:
         self.places = {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)
+        self._replies, self.is_closed = {}, False
         self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)
         for checkpoint in checkpoints:
             self.put(checkpoint)
@@ -378,6 +403,12 @@ def _stored_checkpoint(checkpoint: Checkpoint) -> tuple[object, ...]:
     while end > _LEVEL_7_CHECKPOINT_FIELDS and not fields[end - 1]:
         end -= 1
     return fields[:end]
+
+
+def _is_indexed_once(checkpoint: Checkpoint) -> bool:
+    """Whether it is a reply or a close, of which another one may count once it is dropped."""
+    is_reply = checkpoint.kind is CheckpointKind.VALUE and bool(checkpoint.message)
+    return is_reply or checkpoint.message == CLOSE
 
 
 def checkpoint_bytes(checkpoint: Checkpoint) -> int:

@@ -126,6 +126,8 @@ class EventBatch:
         self._who_place: i64 = 0
         self.cancelled_leases: list[tuple[str, str, int]] = []
         """The worker, queue and token of each. Not part of the packed form."""
+        self.replied: list[tuple[int, int, str]] = []
+        """The job, nominal time and id of each request that has got its outcome ("": any)."""
         self.streamed: list[tuple[int, int]] = []
         """The job and nominal time of each change to streams. Not part of the packed form."""
         self.task_transitions: TaskTransitions = {}

@@ -93,3 +93,6 @@ PAUSED_EXECUTIONS: Final = 14
 
 NAMED_LIMITS: Final = 14
 UNUSED_LEASES: Final = 14  # one that never started gives its share of rate limits back
+
+REQUESTS: Final = 14  # and their replies
+SEND_OR_START: Final = 14  # and closing an inbox

@@ -730,7 +730,8 @@ class SendRow(Operation, frozen=True, tag=43):
 
     The entry at `seen_index` was committed before the row was read from its database. `after` is
     the key of a row that this one must not overtake. With `schedule` (level 10), the row puts
-    `job` under a name, or without one cancels the job of that name.
+    `job` under a name, or without one cancels the job of that name. With `message` (level 14), it
+    sends that instead.
     """
 
     LEVEL = feature_levels.OUTBOX
@@ -742,10 +743,11 @@ class SendRow(Operation, frozen=True, tag=43):
     workflow: CreateWorkflow | None = None
     after: str = ""
     schedule: NamedChange | None = None
+    message: SendOrStart | None = None
 
     def required_level(self) -> int:
         """Return the highest level that the row or its content needs."""
-        work = self.workflow or self.job
+        work = self.message or self.workflow or self.job
         level = self.LEVEL if self.schedule is None else feature_levels.OUTBOX_SCHEDULES
         return max(level, work.required_level() if work else 0)
 
@@ -1085,6 +1087,25 @@ class DeleteLimit(AdminOperation, frozen=True, tag=93):
     LEVEL = feature_levels.NAMED_LIMITS
 
     name: str
+
+
+class SendOrStart(Operation, frozen=True, tag=110):
+    """Send a message to the job that holds the key of `job`, or else create `job` with it.
+
+    The key is held until its job ends. Its holder must run the same task, or one of `aliases`.
+    `request_id` is as in `SendMessage`. Result: `Created`, whose status is `MERGED` if the job
+    existed and `DUPLICATE` for a repeat, or the `Written` that refuses the message.
+    """
+
+    LEVEL = feature_levels.SEND_OR_START
+    NEW_WORK = True
+
+    job: NewJob
+    name: str
+    message_id: str
+    value: bytes = b""
+    request_id: str = ""
+    aliases: tuple[str, ...] = ()
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -15,11 +15,13 @@ from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.model.durable import TABLE_BYTES, ExecutionTable, warning_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
 from timeball.cluster.state.schema.operations import Annotate
+from timeball.cluster.state.schema.requests import RequestStatus, awaited_by
 from timeball.cluster.state.store import Store
 
 _FAILURES = (CheckpointStatus.FAILED, CheckpointStatus.TIMED_OUT)
@@ -61,12 +63,30 @@ def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkp
 
 
 def settle_if_due(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:
-    """End a pending sleep or receive whose deadline log time has reached. Return it as stored."""
+    """End a wait whose deadline has come by log time, or whose reply has. Return it as stored."""
+    if has_outcome(store, checkpoint):
+        return settle(store, execution, replace(checkpoint, status=CheckpointStatus.DONE))
     if checkpoint.remaining_ms(store.log_time_ms) != 0:
         return checkpoint
     is_sleep = checkpoint.kind is CheckpointKind.SLEEP
     status = CheckpointStatus.DONE if is_sleep else CheckpointStatus.TIMED_OUT
     return settle(store, execution, replace(checkpoint, status=status))
+
+
+def has_outcome(store: Store, wait: Checkpoint) -> bool:
+    """Return whether a pending receive waits for a reply, or an end, that has come."""
+    awaited = awaited_by(wait.message) if wait.status is CheckpointStatus.PENDING else None
+    if awaited is None or store.level < feature_levels.REQUESTS:
+        return False
+    job = store.jobs.get(awaited.job)
+    if job is not None and isinstance(job.executions, Execution):  # it may have been rescheduled
+        asked: Execution | None = job.executions
+    else:
+        asked = store.execution(awaited.job, awaited.nominal_ms)
+    if asked is None or asked.state in TERMINAL:
+        return True
+    message_id = awaited.message_id
+    return bool(message_id) and status_of(asked, message_id) is not RequestStatus.PENDING
 
 
 def wake(store: Store, execution: Execution) -> None:
@@ -98,12 +118,14 @@ def begin_suspension(store: Store, execution: Execution, names: tuple[str, ...])
     table.suspended, table.waiting_for = True, dict.fromkeys(names)
     store.queues[execution.job.queue].suspended += 1
     store.durable.suspended += 1
+    store.durable.add_awaiting(execution)
 
 
 def end_suspension(store: Store, execution: Execution) -> None:
     """Undo `begin_suspension`, if the execution is suspended."""
     table = execution.table
     if table is not None and table.suspended:
+        store.durable.remove_awaiting(execution)
         table.suspended, table.waiting_for = False, {}
         store.queues[execution.job.queue].suspended -= 1
         store.durable.suspended -= 1

@@ -1,0 +1,65 @@
+"""Wakes what waits for a reply of an execution, or for its end.
+
+Only suspended executions are woken here. A running one asks, and so does its suspension; see
+`tables.settle_if_due`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.durable import (
+    FOREVER_MS,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+)
+from timeball.cluster.state.schema.requests import Awaited
+from timeball.cluster.state.store import Store
+
+PREDECESSOR: Final = "$predecessor"
+"""The wait of a new job for the end of the one that had its key."""
+
+
+def announce(store: Store, execution: Execution, message_id: str = "") -> None:
+    """Report that a request has its outcome; without an id, that any of them may have."""
+    job_id = execution.job.id
+    store.events.replied.append((job_id, execution.nominal_ms, message_id))
+    by_id = store.durable.awaiting.get(job_id)
+    if by_id is None:
+        return
+    groups = [by_id.get(message_id, {})] if message_id else list(by_id.values())
+    waiting = {one for group in groups for one in group}
+    for waiter in sorted(waiting, key=lambda one: (one.job.id, one.nominal_ms)):
+        _resume(store, waiter)
+
+
+def _resume(store: Store, waiter: Execution) -> None:
+    store.will_change(waiter)
+    table = tables.table_of(store, waiter)
+    for name in list(table.waiting_for):
+        wait = table.checkpoints[name]
+        if not tables.has_outcome(store, wait):
+            continue
+        tables.settle_if_due(store, waiter, wait)
+        if name == PREDECESSOR:
+            table.drop({name})
+            store.recharge(waiter)
+            _set_due(store, waiter, max(waiter.due_ms, waiter.nominal_ms))
+
+
+def start_after(store: Store, successor: Execution, predecessor: Execution) -> None:
+    """Suspend a new execution until another has ended."""
+    awaited = Awaited(predecessor.job.id, predecessor.nominal_ms)
+    head = PREDECESSOR, CheckpointKind.RECEIVE, CheckpointStatus.PENDING
+    tables.add(store, successor, Checkpoint(*head, store.log_time_ms, message=awaited.message))
+    _set_due(store, successor, FOREVER_MS)
+    tables.begin_suspension(store, successor, (PREDECESSOR,))
+
+
+def _set_due(store: Store, execution: Execution, due_ms: int) -> None:
+    store.pending.discard(execution.due_ms, execution)
+    execution.due_ms = due_ms
+    store.pending.add(due_ms, execution)

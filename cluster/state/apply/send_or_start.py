@@ -1,0 +1,127 @@
+"""Sends a message to the job that holds a key, and first creates that job if there is none.
+
+A job that has closed its inbox, or is being cancelled, would not read the message. It passes the
+key to a successor, which gets the message at once and begins when that job has ended. So the jobs
+of a key never overlap, and no sender has to wait.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.cluster.state.apply import budget, checkpoints, jobs
+from timeball.cluster.state.apply.durable import replies, tables
+from timeball.cluster.state.apply.durable.endings import child_of
+from timeball.cluster.state.apply.receipts import find_receipt
+from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
+from timeball.cluster.state.model.durable import RECORD_BYTES, TABLE_BYTES, message_bytes
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.sizes import new_job_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.definitions import NewJob
+from timeball.cluster.state.schema.durable import Message, WriteStatus
+from timeball.cluster.state.schema.operations import SendMessage, SendOrStart
+from timeball.cluster.state.schema.results import Written
+from timeball.cluster.state.store import Store
+
+_ACCEPTED = (CreateStatus.CREATED, CreateStatus.MERGED)
+
+
+def send_or_start(store: Store, operation: SendOrStart) -> Created | Written:
+    """Return the recipient, or why the job or the message is refused and nothing has changed."""
+    receipt_id = operation.request_id
+    if receipt_id and (recorded := find_receipt(store, receipt_id)) is not None:
+        job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
+        return Created(CreateStatus.DUPLICATE, job_id, nominal_ms)
+    message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    if (refusal := checkpoints.refusal_of_message(message)) is not None:
+        return refusal
+    if not _is_valid(store, operation.job):
+        return Created(CreateStatus.INVALID, 0, 0)
+    result = _deliver(store, operation, message)
+    if isinstance(result, Created) and result.status in _ACCEPTED:
+        checkpoints.keep_receipt(store, receipt_id, result.job, result.nominal_ms)
+    return result
+
+
+def _is_valid(store: Store, new: NewJob) -> bool:
+    is_held = new.key_rule is not None and new.key_rule.until_ended
+    is_workflow = new.options is not None and new.options.workflow is not None
+    return is_held and not is_workflow and jobs.is_valid_one_shot(store, new)
+
+
+def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created | Written:
+    key = _holder(store, operation.job)
+    if key is None:
+        return _start(store, operation.job, message, None)
+    holder = child_of(store, key.covering_job())
+    if holder is None or not _is_same_task(holder, operation):
+        return Created(CreateStatus.KEY_REUSED, 0, 0, key.covering_job())
+    job, table = holder.job, holder.table
+    if table is not None and table.has_message(message.id):
+        return Created(CreateStatus.DUPLICATE, job.id, holder.nominal_ms)
+    if holder.cancel_requested or (table is not None and table.is_closed):
+        return _start(store, operation.job, message, holder)
+    send = SendMessage(job.id, holder.nominal_ms, message.name, message.id, message.value)
+    written = checkpoints.send_message(store, send)
+    if written.status is not WriteStatus.STORED:
+        return written
+    if key.window_ms != UNTIL_ENDED and key.job == job.id and jobs.can_hold_keys(store, 1):
+        # Its window may end before the job does, and the next message would start a second one.
+        head = key.name, job.created_ms, key.fingerprint, job.id, key.nominal_ms
+        store.keys.keep(held := IdempotencyKey(*head, UNTIL_ENDED))
+        store.keys.hold(held)
+    return Created(CreateStatus.MERGED, job.id, holder.nominal_ms)
+
+
+def _holder(store: Store, new: NewJob) -> IdempotencyKey | None:
+    """Return the key of an unfinished job. In the job's queue, a key of either scope counts."""
+    own, text = jobs.name_of_key(new), new.idempotency_key
+    for name in (own, (new.queue, text) if own == text else text):
+        key = store.keys.find(name, store.log_time_ms)
+        job = None if key is None else store.jobs.get(key.covering_job())
+        if job is None or (name != own and job.queue != new.queue):
+            continue
+        if job.recurrence is not None or any(
+            one.state not in TERMINAL for one in store.executions_of(job)
+        ):
+            return key
+    return None
+
+
+def _is_same_task(holder: Execution, operation: SendOrStart) -> bool:
+    job, new = holder.job, operation.job
+    task = "" if new.options is None else new.options.task
+    is_same = not task or job.options.task in ("", task, *operation.aliases)
+    return is_same and job.queue == new.queue and job.options.workflow is None
+
+
+def _start(
+    store: Store, new: NewJob, message: Message, predecessor: Execution | None
+) -> Created | Written:
+    requires = () if new.options is None else new.options.requires
+    if (no_capacity := budget.capacity_refusal(store, new.queue, requires)) is not None:
+        return Created(CreateStatus[no_capacity.status.name], 0, 0)
+    if predecessor is None and not jobs.can_hold_keys(store, 1):
+        return Created(CreateStatus.KEYS_FULL, 0, 0)
+    size = new_job_bytes(new) + TABLE_BYTES + 2 * RECORD_BYTES + message_bytes(message)
+    if (refusal := budget.refusal(store, new.queue, 1, size)) is not None:
+        return Created(CreateStatus[refusal.name], 0, 0, queue=new.queue)
+    if _expires_at_once(store, new):
+        return Created(CreateStatus.INVALID, 0, 0)
+    if predecessor is not None:
+        store.will_change(predecessor)
+        store.keys.release(predecessor.job.id)
+        store.keys.drop(predecessor.job.id)
+    execution = jobs.create_accepted(store, new)
+    tables.table_of(store, execution).add_message(message)
+    store.recharge(execution)
+    if predecessor is not None:
+        replies.start_after(store, execution, predecessor)
+    return Created(CreateStatus.CREATED, execution.job.id, execution.nominal_ms)
+
+
+def _expires_at_once(store: Store, new: NewJob) -> bool:
+    due_ms = new.first_ms or store.log_time_ms + new.delay_ms
+    return new.options is not None and 0 < new.options.expires_ms <= due_ms
