@@ -34,6 +34,7 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.requests import reply_in
 from timeball.cluster.state.schema.validation import is_valid_options
 from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
 
@@ -291,9 +292,10 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
 
 def _is_valid_checkpoint(checkpoint: Checkpoint) -> bool:
     times = (checkpoint.created_ms, checkpoint.finished_ms, checkpoint.until_ms)
+    is_reply = checkpoint.kind is CheckpointKind.VALUE and bool(reply_in(checkpoint.message))
     return (
         all(0 <= time_ms <= MAX_TIME_MS for time_ms in times)
         and (checkpoint.child is not None) is (checkpoint.kind is CheckpointKind.CALL)
         and (checkpoint.acquisition is not None) is (checkpoint.kind is CheckpointKind.ACQUIRE)
-        and bool(checkpoint.message) is (checkpoint.kind is CheckpointKind.RECEIVE)
+        and bool(checkpoint.message) is (checkpoint.kind is CheckpointKind.RECEIVE or is_reply)
     )

@@ -415,6 +415,12 @@ class Recorder:
         targets = [one for one in everything if one.table] or everything
         target = rng.choice(rng.choice([targets, targets, everything]))
         names = list(target.table.checkpoints) if target.table else []
+        if self.machine.level >= feature_levels.SEND_OR_START and rng.random() < 0.15:
+            rule = KeyRule(within_queue=rng.random() < 0.2, until_ended=True)
+            key = target.job.idempotency_key or rng.choice("kl")
+            job = msgspec.structs.replace(self.job(), idempotency_key=key, key_rule=rule)
+            message = rng.choice("xy"), f"m{rng.randrange(20)}", blob(rng, 0, 9)
+            return operations.SendOrStart(job, *message, rng.choice(["", "", key + message[1]]))
         match rng.randrange(14):
             case 13:
                 return CancelJobs([target.job.id], rng.random() < 0.2)
@@ -456,6 +462,13 @@ class Recorder:
         if self.machine.level >= feature_levels.IDLE_LEASES and rng.random() < 0.15:
             activity = rng.choice([*durable.Activity, durable.Activity.IDLE])
             return durable.CheckpointWrite(*hold, "$watch", activity=activity)
+        if self.machine.level >= feature_levels.REQUESTS and rng.random() < 0.3:
+            request, (job, nominal_ms, _) = (
+                f"m{rng.randrange(20)}",
+                rng.choice(self.tokens or [hold]),
+            )
+            parts[0]["message"] = rng.choice(["$replied/", "$rejected/"]) + request
+            parts[2]["message"] = rng.choice(["$close", f"$reply/{job}/{nominal_ms}/{request}"])
         if self.machine.level >= feature_levels.SHARED_STREAMS:
             parts[-1]["shared"] = rng.choice([(), (("s", "s"),), (("s", "t"), ("t", "s"))])
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"

@@ -66,7 +66,7 @@ RULES = (
         "restart-prefers-old-keys",
         "After a restore, a held key wins over a windowed one, and a newer record over an older.",
         f"{KEYS}::IdempotencyKeys._name",
-        "if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):",
+        "if known is None or known.job < record.job:",
         "if True:",
         [
             "test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart",

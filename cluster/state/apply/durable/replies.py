@@ -46,6 +46,7 @@ def _resume(store: Store, waiter: Execution) -> None:
         tables.settle_if_due(store, waiter, wait)
         if name == PREDECESSOR:
             table.drop({name})
+            table.has_suspended = False  # it has not started, so it may still expire
             store.recharge(waiter)
             _set_due(store, waiter, max(waiter.due_ms, waiter.nominal_ms))
 
@@ -55,6 +56,7 @@ def start_after(store: Store, successor: Execution, predecessor: Execution) -> N
     awaited = Awaited(predecessor.job.id, predecessor.nominal_ms)
     head = PREDECESSOR, CheckpointKind.RECEIVE, CheckpointStatus.PENDING
     tables.add(store, successor, Checkpoint(*head, store.log_time_ms, message=awaited.message))
+    tables.table_of(store, successor).has_suspended = True
     _set_due(store, successor, FOREVER_MS)
     tables.begin_suspension(store, successor, (PREDECESSOR,))
 
