@@ -283,7 +283,8 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         return False
     if not record.suspended:
         return not record.waiting_for
-    if execution.state is not ExecutionState.SCHEDULED or not execution.resumes:
+    is_successor = execution.tries is None and bool(record.waiting_for)  # see `send_or_start`
+    if execution.state is not ExecutionState.SCHEDULED or not (execution.resumes or is_successor):
         return False
     if not record.waiting_for or record.cleanup is not None:  # which is due by its deadline
         return True
