@@ -26,7 +26,7 @@ from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Check
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
-_EXACT = "$exact-"
+_EXACT, TRIED = "$exact-", "$tried-"
 _PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
 _OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
 
@@ -103,7 +103,7 @@ def _repeats_marker(name: str) -> str:
 
 def tried_marker(name: str) -> str:
     """Return the name of the fact that a call without an outcome has used its key."""
-    return f"$tried-{digest_of(name)}"
+    return TRIED + digest_of(name)
 
 
 class Changes:
@@ -113,7 +113,7 @@ class Changes:
         self._context = context
         self._table = table
         self._first_hashes: dict[str, int] = {}
-        self._has_tried = any(name.startswith("$tried-") for name in table.stored)
+        self._has_tried = any(name.startswith(TRIED) for name in table.stored)
         self._unreached = {name: None for name in table.stored if not name.startswith("$")}
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""

@@ -33,6 +33,7 @@ from timeball.client.durable.error_writer import ErrorWriter
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.interruptions import Cleanup, Interruptions
 from timeball.client.durable.names import Changes, Names
+from timeball.client.durable.patches import Patches
 from timeball.client.durable.raised import (
     KINDS_WITH_EFFECTS,
     Raised,
@@ -96,6 +97,7 @@ class Performer:
         self.limits = TimeLimits(
             self._writer, self._table, self._decision, self._interruptions, self._waits, create
         )
+        self.patches = Patches(self._context, self._table, self.limits, self._waits)
         self.acquisitions = Acquisitions(
             self._run, self._context, self._decision, self._table, self._waits, self.limits.made
         )
@@ -117,6 +119,7 @@ class Performer:
         self._reactions.note_call(call.name)
         self.cleanup.note_call(call, blocking, self._has_stored_end)
         self.acquisitions.note_call(call)
+        self.patches.note_call(call.name)
         if call.name not in self._table.stored:
             if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
                 self._decision.fail(left_out)

@@ -57,7 +57,7 @@ from timeball.client.running import IN_POOL
 from timeball.client.sensitive import Masker
 
 KINDS_WITH_EFFECTS = ("value", "call")
-_MARKER = "$failed-"
+MARKER = "$failed-"
 _COPY = "copy"
 _MAX_STATE_BYTES = 16 * 1024
 
@@ -182,7 +182,7 @@ def _members(error: BaseException) -> Iterator[BaseException]:
 
 def marker_of(name: str) -> str:
     """Return the name of the marker of a checkpoint. Its value is the checkpoint's name."""
-    return _MARKER + digest_of(name)
+    return MARKER + digest_of(name)
 
 
 class Reactions:
@@ -194,7 +194,7 @@ class Reactions:
         self._succeeded: set[str] = set()
         failing: dict[str, None] = {}
         for name, each in stored.items():
-            if name.startswith(_MARKER):
+            if name.startswith(MARKER):
                 outcome = stored.get(each.value)
                 if outcome is None or not is_raised(outcome.value):
                     failing[each.value] = None

@@ -130,6 +130,26 @@ class DurableRun:
         """The calls that use named limits."""
         return self._performer.acquisitions
 
+    def patched(self, name: str, line: object, blocking: bool) -> Any:
+        """Return whether the run takes a patch with `blocking`, and else a coroutine."""
+        name = self.scopes.qualify(checked_name(name))
+        self.refuse_in_checkpoint(f"patched {name!r}")
+        if not blocking:
+            self._check_form("patched", blocking)
+        try:
+            answer = self._performer.patches.answer(name, line)
+        except CheckpointError as error:
+            self._decision.fail(error)
+        if blocking:
+            return answer
+
+        async def answered() -> bool:
+            self._unawaited.pop(name, None)
+            return answer
+
+        self._unawaited[name] = None
+        return Awaited(answered, partial(self._forgotten, name))
+
     def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
         """Return the context manager of a stored time limit."""
         self.refuse_in_checkpoint(f"timeout {checked_name(name)!r}")

@@ -45,6 +45,8 @@ log = logging.getLogger("timeball.worker")
 
 ORDER = "$order"
 """Starts the names of the facts of `order`."""
+PATCH = "$patch-"
+"""Starts the names of the facts of `patches`."""
 _MAX_UNSTORED = 256
 
 
@@ -174,6 +176,10 @@ class CheckpointTable:
         """Queue a change of a stored checkpoint, to be written like a fact."""
         self._due[call.name] = call, fields
 
+    def unqueue(self, name: str) -> None:
+        """Take back a fact, unless it is stored."""
+        self._due.pop(name, None)
+
     def has_queued(self, prefix: str) -> bool:
         """Whether a fact whose name starts like this is queued."""
         return any(name.startswith(prefix) for name in list(self._due))
@@ -213,7 +219,9 @@ class CheckpointTable:
         has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
         if not (has_failed or self._context.may_finish):
             return
-        self._due.clear()  # the other facts matter only to a run that goes on
+        for name in list(self._due):
+            if not name.startswith(PATCH):  # the other facts matter only to a run that goes on
+                self.unqueue(name)
         with suppress(Exception):  # the task's own error matters more
             self.collect_facts()
             await self.store_facts(blocking)

@@ -43,6 +43,7 @@ from timeball.client.durable.table import CheckpointTable
 from timeball.client.durable.waits import Waits
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.messages import Checkpoint
 from timeball.client.times import Duration
 from timeball.client.transport.scopes import current_loop
 
@@ -63,6 +64,16 @@ class Expired(BaseException):
     def __init__(self, limit: TimeLimit) -> None:
         super().__init__(f"the time limit {limit.name!r} has expired")
         self.limit = limit
+
+
+def calls_behind(stored: Checkpoint) -> list[str]:
+    """Return the calls and blocks that a checkpoint or a fact shows to have been made."""
+    name = stored.name
+    if name.startswith(CANCELLED):
+        return list(stored.value)
+    if name.startswith(_ENDED):
+        return [DEADLINE + name.removeprefix(_ENDED)]
+    return [name] if name[0] != "$" or (name.startswith(DEADLINE) and ":" in name) else []
 
 
 class TimeLimits:
@@ -305,12 +316,7 @@ class TimeLimit:
         names: list[str] = [] if expiry is None else list(expiry.value)
         since = dropwhile(lambda each: each.name != self.call.name, self.owner.delivered)
         for each in takewhile(lambda each: each.name != EXPIRED + self._key, since):
-            if each.name.startswith(CANCELLED):
-                names += each.value
-            elif each.name.startswith(_ENDED):
-                names.append(DEADLINE + each.name.removeprefix(_ENDED))
-            elif each.name[0] != "$" or (each.name.startswith(DEADLINE) and ":" in each.name):
-                names.append(each.name)
+            names += calls_behind(each)
         return names
 
     # --- expiring by an exception ------------------------------------------------------------

@@ -19,7 +19,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
@@ -297,7 +297,7 @@ class Waits:
                 if tasks := self._tasks_of_blocked():
                     has_rested = False
                     post(loop := tasks[0].get_loop(), self._watch_soon, loop)
-                elif self._in_flight or self._are_threads_working():
+                elif self._in_flight or self.are_threads_working():
                     has_rested = False
                 elif has_rested:
                     break
@@ -319,10 +319,15 @@ class Waits:
         tasks = [x for x in known if isinstance(x, asyncio.Task) and not x.done()]
         return tasks[:1]
 
-    def _are_threads_working(self) -> bool:
+    def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
         """Whether a thread that is not in a durable wait can make progress."""
         parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
-        waiting = {threading.current_thread(), *blocked, *(each.thread for each in parked)}
+        waiting = {
+            threading.current_thread(),
+            *besides,
+            *blocked,
+            *(each.thread for each in parked),
+        }
         if passive_around(scopes := self._waiting_scopes()):
             _, nested = self.scopes.divide((), scopes)
             return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
@@ -495,7 +500,7 @@ class Waits:
             return True
         if not is_observed(loop) and introspection.has_other_timers(loop):
             return True  # in a plain handler's own loop, any timer but ours may be a deadline
-        if self._are_threads_working():
+        if self.are_threads_working():
             return True
         in_threads = [each.scope for each in self._threads.blocked.copy().values()]
         family = branches.family_of(roots)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
@@ -104,6 +105,7 @@ class Durable(Protocol):
     def scopes(self) -> OpenScopes: ...
     @property
     def acquisitions(self) -> RunLimits: ...
+    def patched(self, name: str, line: object, blocking: bool) -> Any: ...
     def timeout(self, name: str, duration: Duration | datetime) -> Any: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
@@ -251,6 +253,15 @@ class DurableMethods(LimitCalls):
         """
         limit: AbstractAsyncContextManager[None] = self.start_durable().timeout(name, duration_ms)
         return limit
+
+    def patched(self, name: str, /) -> Coroutine[Any, Any, bool]:
+        """Return False if the run had passed this point before a deploy added it, and else True.
+
+        The answer is stored, so every replay gets the same. Each pass of a loop has an answer of
+        its own. Another line that asks for the same name in the same scope gets the latest answer.
+        """
+        answer: Coroutine[Any, Any, bool] = self.start_durable().patched(name, _line(), False)
+        return answer
 
     def write(self, stream: str, value: Any, /, *, value_type: Any = None) -> None:
         """Append an item to a stream, which `job.stream` reads. It needs no `await`.
@@ -443,6 +454,17 @@ class BlockingCalls(BlockingLimitCalls):
         """
         limit: AbstractContextManager[None] = self._durable.timeout(name, duration_ms)
         return limit
+
+    def patched(self, name: str, /) -> bool:
+        """Like `ExecutionContext.patched`."""
+        answer: bool = self._durable.patched(name, _line(), True)
+        return answer
+
+
+def _line() -> object:
+    """Identify the line that has called the caller. This is never stored."""
+    frame = sys._getframe(2)
+    return frame.f_code, frame.f_lineno
 
 
 @contextmanager

@@ -158,7 +158,7 @@ RULES = (
         "suspension-cuts-off-a-working-thread",
         "A wait in one thread does not suspend a run whose other threads work.",
         f"{WAITS}._block",
-        " or self._are_threads_working()",
+        " or self.are_threads_working()",
         "",
         ["test_a_run_suspends_only_after_another_thread_has_sent_its_request"],
     ),
