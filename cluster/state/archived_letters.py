@@ -85,7 +85,7 @@ def stage_letter(store: Store, operation: StageLetter) -> bool:
     return True
 
 
-def _take_staged(store: Store, record: bytes) -> bytes:
+def take_staged(store: Store, record: bytes) -> bytes:
     """Replace a reference with the staged record, or with b"" if another one is staged."""
     if not (record.startswith(_STAGED) and store.level >= feature_levels.DURABLE_TASKS):
         return record
@@ -190,7 +190,7 @@ def _recall_steps(store: Store, related: list[Related], letters: dict[int, DeadL
 
 def _family_of(store: Store, carried: bytes) -> Family | None:
     """Return what an operation carries; None if the leader has to read again."""
-    encoded = _take_staged(store, carried)
+    encoded = take_staged(store, carried)
     if store.level < feature_levels.DURABLE_TASKS:
         return Family(encoded, [])
     family = decode_family(encoded)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import archived_letters
+from timeball.cluster.state import archived_letters, continuations
 from timeball.cluster.state.apply import (
     admin,
     admission,
@@ -238,6 +238,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Suspend: suspension.suspend,
     operations.EndSleep: suspension.end_sleep,
     operations.Annotate: annotate,
+    operations.ContinueExecution: continuations.continue_execution,
     operations.DeclareQueue: declare_queue,
     operations.DeclareLimit: named_limits.declare_limit,
     operations.ConfigureLimit: named_limits.configure_limit,

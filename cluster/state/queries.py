@@ -192,6 +192,10 @@ class StateReader:
         """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
         return self._store.backlog
 
+    def waiter_count(self, job_id: int) -> int:
+        """Return an upper bound of how many executions wait for a job that is not their child."""
+        return len(self._store.durable.waiters.get(job_id, ()))
+
     @property
     def has_staged_letter(self) -> bool:
         """Whether parts of a dead letter's record wait for the operation that uses them."""

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import admission, budget, children, leases
-from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables
+from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables, waiters
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.receipts import find_receipt
@@ -110,6 +110,10 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         message, checkpoint = None, _closing(table, checkpoint)
     elif message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
+    if item.awaited is not None:
+        if (wait := waiters.new_wait(store, checkpoint, item.awaited, item.archived)) is None:
+            return Written(WriteStatus.NO_ROOM, refusal=ChangeStatus.OUTDATED)
+        checkpoint = wait
     size = checkpoint_bytes(checkpoint)
     from_mailbox = 0 if message is None else message_bytes(message)
     fits = table.fits(store.level, size, from_mailbox)
@@ -138,6 +142,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         if item.has_turn:
             checkpoint = admission.try_acquire(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
+    if item.awaited is not None:
+        waiters.note_wait(store, execution, checkpoint)
     if table.streams is not None:
         table.streams.keep()
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
@@ -210,7 +216,7 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
         and bool(item.uses) is (kind is CheckpointKind.ACQUIRE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
         and _has_valid_message(store, item)
-        and (item.child is not None) is (kind is CheckpointKind.CALL)
+        and bool(item.child) + bool(item.awaited) == (kind is CheckpointKind.CALL)
         and (item.child is not None or not item.shared)
         and len({name for _, name in item.shared}) == len(item.shared) <= MAX_STREAMS
         and (item.child is None or children.is_valid_child(store, item.child))

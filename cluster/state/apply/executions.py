@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
-from timeball.cluster.state.apply.durable import endings, idle, tables
+from timeball.cluster.state.apply.durable import endings, idle, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
@@ -205,6 +205,8 @@ def finish(
     store.events.moved(execution, event, execution.reason)
     if execution.table is not None:
         endings.execution_ended(store, execution)
+    if store.durable.waiters:
+        waiters.execution_ended(store, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (
@@ -329,6 +331,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     del executions[execution.nominal_ms]
     store.touched.append(execution)
     store.events.moved(execution, TransitionEvent.WITHDRAW, "")
+    waiters.execution_ended(store, execution)
 
 
 def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:

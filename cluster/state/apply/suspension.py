@@ -148,6 +148,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     size_before = table.size
     kept = kept_replies(table.replies())
     table.clear()
+    store.durable.forget_waits(execution)
     for reply in kept:
         table.put(reply)
     table.generation += 1

@@ -50,6 +50,9 @@ class DurableIndex:
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""
+        self.waiters: dict[int, set[Execution]] = {}
+        """By job id, the executions that wait for it. Some may have dropped that wait."""
+        self._awaited: dict[Execution, set[int]] = {}
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
         """The suspended executions that wait for a reply, by its job and its request's id."""
 
@@ -70,6 +73,8 @@ class DurableIndex:
             self.returning[execution] = None
         if execution.state is not ExecutionState.SCHEDULED and table.activity is not Activity.IDLE:
             self.keys.add_lease(execution)
+        for job_id in table.awaited.values():
+            self.add_waiter(execution, job_id)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
 
@@ -87,6 +92,25 @@ class DurableIndex:
                 del by_id[message_id]
             if not by_id:
                 del self.awaiting[job]
+
+    def add_waiter(self, waiter: Execution, job_id: int) -> None:
+        """Record that an unfinished execution waits for a job that is not its child."""
+        self.waiters.setdefault(job_id, set()).add(waiter)
+        self._awaited.setdefault(waiter, set()).add(job_id)
+
+    def discard_waiter(self, waiter: Execution, job_id: int) -> None:
+        """Undo `add_waiter`."""
+        self.waiters[job_id].remove(waiter)
+        if not self.waiters[job_id]:
+            del self.waiters[job_id]
+        self._awaited[waiter].remove(job_id)
+        if not self._awaited[waiter]:
+            del self._awaited[waiter]
+
+    def forget_waits(self, waiter: Execution) -> None:
+        """Undo every `add_waiter` of an execution that ends or restarts."""
+        for job_id in list(self._awaited.get(waiter, ())):
+            self.discard_waiter(waiter, job_id)
 
     def add_debt(self, execution: Execution, size: int) -> None:
         """Raise or lower the debt of an execution that has a table."""

@@ -41,6 +41,8 @@ TABLE_BYTES: Final = 1_500
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
+_AWAITED_BYTES: Final = 800
+"""Includes the waiter's place in `DurableIndex`."""
 _USE_BYTES: Final = 250
 _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
 _LEVEL_13_FIELDS: Final = 23
@@ -53,7 +55,15 @@ class ExecutionTable:
 
     __slots__ = slots(
         TableRecord,
-        *("children", "checkpoint_bytes", "mailbox_bytes", "places", "unread", "warning_bytes"),
+        *(
+            "awaited",
+            "children",
+            "checkpoint_bytes",
+            "mailbox_bytes",
+            "places",
+            "unread",
+            "warning_bytes",
+        ),
         *("_mailbox", "_message_ids", "_past_bytes", "_past_message_ids", "_receivers"),
         *("is_closed", "_replies"),
         without=("messages", "past_message_ids"),
@@ -87,6 +97,8 @@ class ExecutionTable:
         """While it is being cancelled, the queues in which its children are cancelled too."""
         self.children: dict[str, int] = {}
         """The job id of each pending call, by the name of its checkpoint."""
+        self.awaited: dict[str, int] = {}
+        """The same for the pending calls that wait for a job that is not their child."""
         self.places: dict[LimitKey, int] = {}
         """How many unsettled `ACQUIRE` checkpoints have a place of each key."""
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
@@ -301,6 +313,8 @@ class ExecutionTable:
         if checkpoint.status is _PENDING:
             if checkpoint.child is not None:
                 self.children[name] = checkpoint.child[0]
+            elif checkpoint.awaited is not None:
+                self.awaited[name] = checkpoint.awaited.job
             elif checkpoint.kind is CheckpointKind.RECEIVE:
                 self._receivers.setdefault(checkpoint.message, OrderedDict())[name] = None
 
@@ -313,6 +327,7 @@ class ExecutionTable:
         self._count_places(checkpoint, -1)
         self.checkpoint_bytes -= checkpoint_bytes(checkpoint)
         self.children.pop(checkpoint.name, None)
+        self.awaited.pop(checkpoint.name, None)
         receivers = self._receivers.get(checkpoint.message)
         if receivers is not None:
             receivers.pop(checkpoint.name, None)
@@ -385,6 +400,7 @@ class ExecutionTable:
         for child_id in gone - {one.child[0] for one in checkpoints if one.child}:
             self.queues.pop(child_id, None)
         self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
+        self.awaited = {}
         self.places = {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)
@@ -418,6 +434,8 @@ def checkpoint_bytes(checkpoint: Checkpoint) -> int:
     if error is not None:
         texts += error.error_type + error.message + error.backtrace
     size = len(checkpoint.value) + _text_bytes(texts)
+    if checkpoint.awaited is not None:
+        size += _AWAITED_BYTES + _text_bytes("".join(checkpoint.awaited.queues))
     if checkpoint.acquisition is not None:
         size += uses_bytes(checkpoint.acquisition.uses)
     return size

@@ -63,6 +63,24 @@ class CheckpointStatus(enum.IntEnum):
     """The child of a call did not succeed, or any wait was `INTERRUPTED`."""
 
 
+class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The execution that a call waits for without owning it; see `apply.durable.waiters`."""
+
+    job: int
+    nominal_ms: int
+    queues: tuple[str, ...]
+    """Its queue when the wait began and, if it was moved, the one in which it ended."""
+    was_called: bool = False
+    """It is a child of the execution that this one continues."""
+
+
+class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of an execution, or why it has none."""
+
+    result: bytes = b""
+    error: AttemptError | None = None
+
+
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One stored step of an execution. Times are log time in epoch ms (0: none)."""
 
@@ -87,6 +105,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     call_hash: int = 0  # feature level 10
     """Identifies the call that created it (0: unknown). Only workers interpret it."""
     acquisition: Acquisition | None = None  # feature level 14
+    awaited: Awaited | None = None  # feature level 14
+    """What a call has in place of `child`, if the job is not its own."""
 
     @property
     def end_ms(self) -> int:
@@ -109,6 +129,8 @@ DEADLINE_ERROR: Final = "DeadlineExceeded"
 CHILD_RESULT_TOO_LARGE: Final = "ChildResultTooLarge"
 CHILD_UNKNOWN: Final = "ChildUnknown"
 """The child ended and left memory while its parent was only in the archive."""
+DEADLOCK: Final = "Deadlock"
+"""The job that a call waits for would wait for the caller for ever."""
 INTERRUPTED: Final = "$cancelled"
 """The error of any checkpoint that was pending when its execution began to clean up."""
 OWN_PREFIX: Final = "$"
@@ -226,6 +248,10 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """`uses` has the real costs of the `ACQUIRE`, which is done."""
     renews: bool = False
     """If the `ACQUIRE` was granted to another lease, ask for it again."""
+    awaited: Awaited | None = None  # feature level 14, like the next
+    """What a `CALL` has in place of `child`, to wait for an existing job."""
+    archived: Ending | None = None
+    """The outcome of `awaited`, if it has left memory or has never existed."""
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):

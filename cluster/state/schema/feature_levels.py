@@ -96,3 +96,6 @@ UNUSED_LEASES: Final = 14  # one that never started gives its share of rate limi
 
 REQUESTS: Final = 14  # and their replies
 SEND_OR_START: Final = 14  # and closing an inbox
+
+AWAITED_JOBS: Final = 14  # a call may wait for a job that is not its child
+CONTINUATIONS: Final = 14  # a new job may begin with the checkpoints of an ended one

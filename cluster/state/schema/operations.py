@@ -874,6 +874,8 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
             level = feature_levels.SHARED_STREAMS
         if any(item.uses or item.settles for item in self.items):
             level = feature_levels.NAMED_LIMITS
+        if any(item.awaited is not None for item in self.items):
+            level = feature_levels.AWAITED_JOBS
         return max([level, *(child.required_level() for child in children)])
 
 
@@ -1030,6 +1032,19 @@ class SetPaused(AdminOperation, frozen=True, tag=76):
     nominal_ms: int
     paused: bool
     reason: str = ""
+
+
+class ContinueExecution(AdminOperation, frozen=True, tag=85):
+    """Create a job that begins with `table`, a `TableRecord` that may be staged.
+
+    Result: `Continued`. `OUTDATED` means that the leader has to read the original again.
+    """
+
+    LEVEL = feature_levels.CONTINUATIONS
+    NEW_WORK = True
+
+    job: NewJob
+    table: bytes
 
 
 class DeclareLimit(AdminOperation, frozen=True, tag=90):

@@ -219,6 +219,15 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     """That of the lease, after a request to change it."""
 
 
+class Continued(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Result of `ContinueExecution`: the new execution, or a refusal as in `WorkflowResult`."""
+
+    status: ChangeStatus
+    job: int = 0
+    nominal_ms: int = 0
+    subject: str = ""
+
+
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Result of `Idempotent`: the outcome of the first request with its id."""
 

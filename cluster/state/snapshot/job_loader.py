@@ -296,7 +296,7 @@ def _is_valid_checkpoint(checkpoint: Checkpoint) -> bool:
     is_reply = checkpoint.kind is CheckpointKind.VALUE and bool(reply_in(checkpoint.message))
     return (
         all(0 <= time_ms <= MAX_TIME_MS for time_ms in times)
-        and (checkpoint.child is not None) is (checkpoint.kind is CheckpointKind.CALL)
+        and bool(checkpoint.child or checkpoint.awaited) is (checkpoint.kind is CheckpointKind.CALL)
         and (checkpoint.acquisition is not None) is (checkpoint.kind is CheckpointKind.ACQUIRE)
         and bool(checkpoint.message) is (checkpoint.kind is CheckpointKind.RECEIVE or is_reply)
     )

@@ -1,6 +1,6 @@
-"""Fails the calls that would wait for ever, because holders of keys wait for each other.
+"""Fails the calls that would wait for ever, because jobs or holders of keys wait for each other.
 
-An execution is *stuck* if it waits only for children that are stuck, or if stuck holders have all
+An execution is *stuck* if it waits only for jobs that are stuck, or if stuck holders have all
 the places of its concurrency key. Such a cycle closes when an execution suspends or its lease
 becomes idle, so that one is chosen: its calls fail, and their children are cancelled.
 """
@@ -11,12 +11,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.durable import endings, streams, tables
+from timeball.cluster.state.apply.durable import endings, streams, tables, waiters
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.definitions import AttemptError
-from timeball.cluster.state.schema.durable import CHILD_CANCELLED, CheckpointStatus
+from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.store import Store
 
 _MAX_STEPS: Final = 20_000
@@ -26,20 +26,26 @@ _DEADLOCKED: Final = AttemptError(
     "deadlock: the child waits for a concurrency key whose holder waits for this "
     "task in turn; take keys in one order, or make the call again later",
 )
+_CYCLE: Final = AttemptError(
+    DEADLOCK,
+    "the job waits for this task in turn, directly, through other jobs or for a concurrency key; "
+    "remove one of these waits, or give it a time limit",
+)
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
     """Check an execution that has just suspended or become idle."""
-    if not (
-        store.durable.keys.has_holders and _Search(store, execution).has_stuck_calls(execution)
-    ):
+    search = _Search(store, execution)
+    may_be_stuck = store.durable.keys.has_holders or store.durable.waiters
+    if not (may_be_stuck and search.has_stuck_calls(execution)):
         return
+    error = _CYCLE if search.has_seen_waiter else _DEADLOCKED
     table = tables.table_of(store, execution)
     names = _waits_of(execution)
-    endings.abandon(store, [table.children[name] for name in names], ())
+    endings.abandon(store, [table.children[x] for x in names if x in table.children], ())
     streams.discard_calls(store, execution, names)
     for name in names:
-        failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=_DEADLOCKED)
+        failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=error)
         tables.settle(store, execution, failed)
 
 
@@ -61,14 +67,19 @@ class _Search:
         self._assumed: dict[Execution, None] = {start: None}
         """Those on the path, and those that are stuck if the path is."""
         self._steps = self._depth = 0
+        self.has_seen_waiter = False
 
     def has_stuck_calls(self, execution: Execution) -> bool:
         table, names = execution.table, _waits_of(execution)
         if table is None or not names:
             return False
         for name in names:
-            job_id = table.children.get(name)
-            if job_id is None or not self._is_stuck(endings.child_of(self._store, job_id)):
+            if (job_id := table.children.get(name)) is not None:
+                other = endings.child_of(self._store, job_id)
+            else:
+                other = waiters.awaited_by(self._store, table.checkpoints[name])
+                self.has_seen_waiter |= other is not None
+            if not self._is_stuck(other):
                 return False
         return True
 

@@ -22,7 +22,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
-from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, Ending
 from timeball.cluster.state.store import Store
 
 _STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
@@ -75,10 +75,24 @@ def call_outcome(
     """Return a pending call as it is once its child has ended."""
     # The nominal time changes if the child is rescheduled.
     call = replace(table.checkpoints[name], child=(child.job.id, child.nominal_ms))
-    if child.state is not ExecutionState.SUCCEEDED:
-        error = _error_of(child)
-    elif table.fits(level, len(child.result)):
-        return replace(call, status=CheckpointStatus.DONE, value=child.result)
+    return with_ending(level, table, call, ending_of(child, "child"), has_memory=has_memory)
+
+
+def ending_of(ended: Execution, noun: str) -> Ending:
+    """Return the outcome of an execution. `noun` is what its error calls it."""
+    if ended.state is ExecutionState.SUCCEEDED:
+        return Ending(ended.result)
+    return Ending(error=_error_of(ended, noun))
+
+
+def with_ending(
+    level: int, table: ExecutionTable, call: Checkpoint, ending: Ending, *, has_memory: bool
+) -> Checkpoint:
+    """Return a pending call with as much of an outcome as fits."""
+    if ending.error is not None:
+        error = ending.error
+    elif table.fits(level, len(ending.result)):
+        return replace(call, status=CheckpointStatus.DONE, value=ending.result)
     else:
         limit = durable.max_table_bytes(level)
         detail = f"with this result, the checkpoints would exceed {limit} bytes"
@@ -96,16 +110,16 @@ def _start_of(level: int, text: str) -> str:
     return data[: _SUMMARY_BYTES - len(mark.encode())].decode(errors="ignore") + mark
 
 
-def _error_of(child: Execution) -> AttemptError:
+def _error_of(child: Execution, noun: str) -> AttemptError:
     if child.missed_deadline:
-        return AttemptError(durable.DEADLINE_ERROR, "the child did not finish by its deadline")
+        return AttemptError(durable.DEADLINE_ERROR, f"the {noun} did not finish by its deadline")
     if child.state is ExecutionState.CANCELLED:
-        return AttemptError(durable.CHILD_CANCELLED, "the child was cancelled")
+        return AttemptError(durable.CHILD_CANCELLED, f"the {noun} was cancelled")
     if child.state is ExecutionState.SKIPPED:
-        return AttemptError(durable.CHILD_EXPIRED, "the child expired before it could finish")
+        return AttemptError(durable.CHILD_EXPIRED, f"the {noun} expired before it could finish")
     error = child.latest.error
     if error is None or not (error.error_type or error.message):
-        return AttemptError(durable.CHILD_DEAD, f"the child died: {child.reason}")
+        return AttemptError(durable.CHILD_DEAD, f"the {noun} died: {child.reason}")
     return error
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.durable import streams
+from timeball.cluster.state.apply.durable import streams, waiters
 from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
 from timeball.cluster.state.apply.durable.tables import settle, table_of
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -80,6 +80,7 @@ def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Re
         table_of(store, parent).continues = False
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
+        waiters.wait_again(store, parent)
         _update_shared_streams(store, parent)
         store.recharge(parent)
 

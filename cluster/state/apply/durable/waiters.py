@@ -1,0 +1,143 @@
+"""Calls that wait for a job which is not their child. They never cancel or replay that job.
+
+Its outcome is copied in the entry that ends it. The job knows nothing of its waiters: the store
+derives them from the tables of unfinished executions.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.budget import may_grow
+from timeball.cluster.state.apply.durable import endings, overdraft, room, tables
+from timeball.cluster.state.model.durable import ExecutionTable
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.durable import (
+    CHILD_UNKNOWN,
+    Awaited,
+    Checkpoint,
+    CheckpointStatus,
+    Ending,
+)
+from timeball.cluster.state.store import Store
+
+UNKNOWN: Final = Ending(
+    error=AttemptError(CHILD_UNKNOWN, "there is no such job, or it is no longer stored")
+)
+
+
+def awaited_by(store: Store, call: Checkpoint) -> Execution | None:
+    """Return the execution that a call waits for, if it is in memory and is not the call's child.
+
+    A one-shot job is found although it has been rescheduled.
+    """
+    if call.awaited is None:
+        return None
+    job_id = call.awaited.job
+    return endings.child_of(store, job_id) or store.execution(job_id, call.awaited.nominal_ms)
+
+
+def new_wait(
+    store: Store, pending: Checkpoint, awaited: Awaited, archived: Ending | None
+) -> Checkpoint | None:
+    """Return the checkpoint to store; None if the job has left memory since the leader looked."""
+    call = replace(pending, awaited=awaited)
+    other = None if archived is not None else awaited_by(store, call)
+    if other is not None and other.state not in TERMINAL:
+        return call
+    if other is not None:
+        call, archived = _with_queue_of(call, other), endings.ending_of(other, "job")
+    if archived is None:
+        return None
+    status = CheckpointStatus.DONE if archived.error is None else CheckpointStatus.FAILED
+    call = replace(call, value=archived.result, error=archived.error)
+    return replace(call, status=status, finished_ms=store.log_time_ms)
+
+
+def waiting_instead(table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint:
+    """Return a checkpoint of `table` for another execution, which does not own its child."""
+    if checkpoint.child is None:
+        return checkpoint
+    queues = table.queues.get(checkpoint.child[0], ("",))
+    return replace(checkpoint, child=None, awaited=Awaited(*checkpoint.child, queues, True))
+
+
+def note_wait(store: Store, waiter: Execution, call: Checkpoint) -> None:
+    """Index a wait that has just been stored."""
+    assert call.awaited is not None
+    if call.status is CheckpointStatus.PENDING:
+        store.durable.add_waiter(waiter, call.awaited.job)
+    elif call.status is CheckpointStatus.FAILED:
+        tables.table_of(store, waiter).recent_failures.append(call.name)
+
+
+def execution_ended(store: Store, ended: Execution) -> None:
+    """Give an execution's outcome to those that wait for it, and end its own waits."""
+    index, job_id = store.durable, ended.job.id
+    index.forget_waits(ended)
+    if job_id not in index.waiters:
+        return
+    # Sorted, because a node that has loaded a snapshot has them in another order.
+    for waiter in sorted(index.waiters[job_id], key=lambda one: (one.job.id, one.nominal_ms)):
+        table = tables.table_of(store, waiter)
+        for name in sorted(name for name, job in table.awaited.items() if job == job_id):
+            call = table.checkpoints[name]
+            assert call.awaited is not None
+            if ended.job.recurrence is None or call.awaited.nominal_ms == ended.nominal_ms:
+                store.will_change(waiter)
+                _deliver(store, waiter, call, ended)
+        if job_id not in table.awaited.values():
+            index.discard_waiter(waiter, job_id)
+
+
+def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution) -> None:
+    """Any number may wait for a large result. One without room asks again when it next runs."""
+    assert call.awaited is not None
+    table, size = tables.table_of(store, waiter), len(ended.result)
+    if size and not room.take_room(store, waiter, size, is_woken=True):
+        if waiter.state is ExecutionState.SCHEDULED and not call.awaited.was_called:
+            if call.name in table.waiting_for:
+                tables.wake(store, waiter)
+            table.drop({call.name})
+            store.recharge(waiter)
+            return
+        overdraft.charge(store, waiter, size, is_woken=True)
+    _settle(store, waiter, _with_queue_of(call, ended), endings.ending_of(ended, "job"))
+
+
+def _settle(store: Store, waiter: Execution, call: Checkpoint, ending: Ending) -> None:
+    table, has_memory = tables.table_of(store, waiter), may_grow(store, waiter.job.queue, 0)
+    settled = endings.with_ending(store.level, table, call, ending, has_memory=has_memory)
+    tables.settle(store, waiter, settled)
+
+
+def _with_queue_of(call: Checkpoint, ended: Execution) -> Checkpoint:
+    awaited = call.awaited
+    assert awaited is not None
+    queues = tuple(dict.fromkeys((awaited.queues[0], ended.job.queue)))
+    return replace(call, awaited=replace(awaited, nominal_ms=ended.nominal_ms, queues=queues))
+
+
+def wait_again(store: Store, waiter: Execution) -> None:
+    """Take up the pending waits of an execution that has just been replayed or continued.
+
+    A wait whose job has left memory is dropped, so that the worker has it read from the archive.
+    For a call, that would create a second child.
+    """
+    table = tables.table_of(store, waiter)
+    for name in sorted(table.awaited):
+        call = table.checkpoints[name]
+        other = awaited_by(store, call)
+        assert call.awaited is not None
+        if other is not None and other.state not in TERMINAL:
+            note_wait(store, waiter, call)
+        elif other is not None:
+            _deliver(store, waiter, call, other)
+        elif call.awaited.was_called:
+            _settle(store, waiter, call, UNKNOWN)
+        else:
+            table.drop({name})

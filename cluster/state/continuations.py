@@ -1,0 +1,50 @@
+"""Creates the job that continues an ended execution, which itself does not change.
+
+The leader chooses what the new table has (`history.continuations`), because the original may be
+only in its archive. A large table is staged like the record of a dead letter.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.cluster.state.apply import budget, children, jobs
+from timeball.cluster.state.apply.durable import waiters
+from timeball.cluster.state.archived_letters import take_staged
+from timeball.cluster.state.model.durable import ExecutionTable
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.model.sizes import new_job_bytes
+from timeball.cluster.state.schema.durable import TableRecord
+from timeball.cluster.state.schema.operations import ContinueExecution
+from timeball.cluster.state.schema.results import ChangeStatus, Continued
+from timeball.cluster.state.store import Store
+
+
+def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
+    """Create a job that begins with a table. All of it is new work."""
+    new, encoded = operation.job, take_staged(store, operation.table)
+    if not encoded:
+        return Continued(ChangeStatus.OUTDATED)
+    try:
+        table = ExecutionTable.from_record(msgspec.msgpack.decode(encoded, type=TableRecord))
+    except msgspec.DecodeError:
+        return Continued(ChangeStatus.INVALID)
+    if not children.is_valid_child(store, new):
+        return Continued(ChangeStatus.INVALID)
+    if any(waiters.awaited_by(store, table.checkpoints[name]) is None for name in table.awaited):
+        return Continued(ChangeStatus.OUTDATED)
+    requires = () if new.options is None else new.options.requires
+    if (no_capacity := budget.capacity_refusal(store, new.queue, requires)) is not None:
+        return Continued(no_capacity.status, subject=no_capacity.subject)
+    store.count_other_bytes()  # the staged table must not count twice
+    if (
+        no_room := budget.refusal(store, new.queue, 1, new_job_bytes(new) + table.size)
+    ) is not None:
+        return Continued(no_room)
+    execution = jobs.create_accepted(store, new)
+    if execution.state is ExecutionState.SCHEDULED:
+        table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive
+        execution.table = table
+        waiters.wait_again(store, execution)
+        store.recharge(execution)
+    return Continued(ChangeStatus.CHANGED, execution.job.id, execution.nominal_ms)
