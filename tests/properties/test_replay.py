@@ -5,7 +5,9 @@ run has shown to be possible:
 
     crash       before each step, after each time limit, within each checkpoint, and at the end;
                 also at a tenth of the points that the run has passed again in a replay
-    handover    wherever the run asks whether it may begin a checkpoint or stay for a sleep
+    handover    wherever the run asks whether it may go on or stay for a sleep; in half of the
+                programs as a pause, which also stops waits and calls
+    pause       for two seconds, through the cluster, at a tenth of the places of a crash
     late        each message arrives only after its `receive`, which therefore suspends
     sleep       after the last step, so that all of the program is replayed
 
@@ -58,6 +60,7 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 
 WORLDS_AT_ONCE = 400
 LEASE_S = 10
+PAUSE_S = 2
 RECEIVING = ("receive", "first message")
 CHANGING = ("changing loop", "named loop")
 WORLDS: list[InterruptedWorld] = []
@@ -99,6 +102,8 @@ class InterruptedWorld(World):
         self._stored: set[str] = set()
         self._root: asyncio.Task | None = None
         self._is_stopping = False
+        self._pausing: asyncio.Task | None = None
+        self.client = None
         self.number = len(WORLDS)
         WORLDS.append(self)
 
@@ -112,6 +117,7 @@ class InterruptedWorld(World):
         return [Fault("sleep")] + [
             Fault(kind, place, visit)
             for (kind, place), visits in self.visits.items()
+            if kind != "pause" or rng.random() < 0.1
             for visit in range(1, visits + 1)
             if visit == 1 or kind == "handover" or (kind == "crash" and rng.random() < 0.1)
         ]
@@ -120,8 +126,9 @@ class InterruptedWorld(World):
         self._root, self._is_stopping = asyncio.current_task(), False
         self._stored |= self._enqueued  # by the suspension
         create = run.worker_access.durable
+        handover_of, why = create.args[0].handover_of, ("stopping", "paused")[self.seed // 2 % 2]
         writer = create.args[0]._replace(
-            handover_of=lambda _: "stopping" if self._hands_over() else "",
+            handover_of=lambda token: why if self._hands_over() else handover_of(token),
             may_stay=lambda _: not self.strikes("handover"),
         )
         run.worker_access = run.worker_access._replace(durable=partial(create.func, writer))
@@ -134,11 +141,18 @@ class InterruptedWorld(World):
     def point(self, place: str) -> None:
         if place in self.messages and self.strikes("late", place):
             self.is_message_due.set()
+        if self.strikes("pause", place):
+            self._pausing = asyncio.Task(self._pause(current_execution()), context=Context())
         if self.strikes("crash", place):
             self.repeatable = self._begun.keys() - self._stored
             self._crashed_s = asyncio.get_running_loop().time()
             current_execution().lose("its worker has died")
             self._root.cancel()
+
+    async def _pause(self, run) -> None:
+        await self.client.pause_execution(run.execution_id)
+        await asyncio.sleep(PAUSE_S)
+        await self.client.resume_execution(run.execution_id)
 
     def began(self, effect: str) -> None:
         self._begun.setdefault(effect, set(self._enqueued))
@@ -175,7 +189,7 @@ class InterruptedWorld(World):
         if self._crashed_s is not None:  # the limits of libraries are stored only with a wait
             stopped_s = self._crashed_s if limit.kind == STORED_LIMIT else ends_s
             ends_s = max(ends_s, max(stopped_s, self._crashed_s) + LEASE_S + 1)
-        if asyncio.get_running_loop().time() > ends_s + 1:
+        if asyncio.get_running_loop().time() > ends_s + 1 + PAUSE_S * bool(self._pausing):
             self.extended.append(limit)
 
 
@@ -217,13 +231,13 @@ def _may_seem_to_replay(limit: Node) -> bool:
 
 
 def problems_of_limits(world: InterruptedWorld, warnings: str) -> list[str]:
-    """Only a library's limit may start over, after a crash or a handover, and with a warning."""
+    """Only a library's limit may start over, after an interruption, and with a warning."""
     is_warned = "starts over" in warnings
     late = [each for each in world.extended if each.kind == STORED_LIMIT or not is_warned]
     if "passed over the stored checkpoint" in warnings:
         late = [each for each in late if not _may_seem_to_replay(each)]
     problems = [f"{each.name} has ended late" for each in late]
-    may_warn = world.fault is not None and world.fault.kind in ("crash", "handover")
+    may_warn = world.fault is not None and world.fault.kind in ("crash", "handover", "pause")
     if "did not find" in warnings or (is_warned and not may_warn):
         problems.append(f"it warns without a reason: {warnings}")
     return problems
@@ -273,6 +287,8 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         await job.send_message(f"sent {name}", f"sent {name}")
         world.sent.add(f"sent {name}")
 
+    for world in worlds:
+        world.client = client
     jobs = await asyncio.gather(*(interpret.submit(client, world.number) for world in worlds))
     for world, job in zip(worlds, jobs, strict=True):
         for name in world.messages:
