@@ -27,6 +27,7 @@ from timeball.bench.load.commands import bench
 from timeball.bench.members import members
 from timeball.bench.ratios import schedule_apply, workflow
 from timeball.bench.restore import restore
+from timeball.bench.round_trip import round_trip
 from timeball.bench.timetables.trial import timetables
 from timeball.bench.ui.commands import ui
 from timeball.cluster.dev.time_limits import in_time
@@ -34,7 +35,7 @@ from timeball.cluster.dev.time_limits import in_time
 __all__ = ["bench", "demo"]
 
 _FAULTS = (bulk, capacity, chaos, hangups, history, members, restore, timetables)
-_COSTS = (archive, durable, growth, schedule_apply, ui, workflow)
+_COSTS = (archive, durable, growth, round_trip, schedule_apply, ui, workflow)
 for _command in (*_FAULTS, *_COSTS):
     bench.add_command(_command)
 

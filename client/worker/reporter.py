@@ -54,6 +54,8 @@ MAX_LARGE_RESULTS = 32
 _MAX_GARBAGE_BYTES = 32 * 1024 * 1024
 _REJECTED = (400, 413, 422)
 """Statuses that blame the content of a request. Any other error may pass."""
+_BUSY_S = 0.05
+"""After this long without a report, a worker is idle."""
 _NO_ROOM_S = 1.0
 """The pause before a suspension for which the cluster had no room is sent again."""
 
@@ -77,6 +79,8 @@ class ReportQueue(Generic[Item]):
     """One kind of report. `settled` gets each acknowledged batch.
 
     One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
+    A report waits `gather_ms` for others only if the previous batch was sent just before it, and
+    the worker holds other leases. `held` counts the worker's leases.
     """
 
     def __init__(
@@ -85,12 +89,15 @@ class ReportQueue(Generic[Item]):
         settled: Callable[[list[Lease], Responses], None],
         gather_ms: int,
         rng: Random,
+        held: Callable[[], int] = lambda: 0,
     ) -> None:
         self.latency_s = 0.0
         """Moving average of the time until a batch is acknowledged."""
         self._send = send
         self._settled = settled
         self._gather_ms = gather_ms
+        self._held = held
+        self._busy_until_s = 0.0
         self._rng = rng
         self._leases: list[Lease] = []
         self._items: list[Item] = []
@@ -112,8 +119,7 @@ class ReportQueue(Generic[Item]):
             while True:
                 await self._sendable.wait()
                 if self._items and len(self._items) < MAX_BATCH and not self._in_flight:
-                    awaited = self._leases[0].delivery.step is not None  # by the step's children
-                    await asyncio.sleep(0 if awaited else self._gather_ms / 1_000)
+                    await asyncio.sleep(self._gather_ms / 1_000 if self._expects_more() else 0)
                 while len(self._items) >= (MAX_BATCH if self._in_flight else 1):
                     leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
                     del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
@@ -121,9 +127,16 @@ class ReportQueue(Generic[Item]):
                     group.create_task(self._deliver_and_measure(leases, items))
                 self._sendable.clear()
 
+    def _expects_more(self) -> bool:
+        if self._leases[0].delivery.step is not None:  # the step's children wait for it
+            return False
+        is_busy = asyncio.get_running_loop().time() < self._busy_until_s
+        return is_busy and self._held() > len(self._items)
+
     async def _deliver_and_measure(self, leases: list[Lease], items: list[Item]) -> None:
         clock = asyncio.get_running_loop().time
         sent_s = clock()
+        self._busy_until_s = sent_s + _BUSY_S
         await self._deliver(leases, items)
         took_s = clock() - sent_s
         self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
@@ -177,13 +190,13 @@ class Reporter:
         self._keep_logs = shared.options.keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
         client, gather_ms = shared.client, shared.options.gather_ms
-        settle, rng = self._settle, client.rng
+        settle, rng, held = self._settle, client.rng, shared.keeper.leases.__len__
         self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
-            ReportFallback[Success](client.complete), self._settle_successes, gather_ms, rng
+            ReportFallback[Success](client.complete), self._settle_successes, gather_ms, rng, held
         )
         self._failures = ReportQueue[Failure](
-            ReportFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng
+            ReportFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng, held
         )
         self._releases = ReportQueue[Hold](client.release, partial(settle, "released"), 0, rng)
         self._suspensions = ReportQueue[Suspension](

@@ -77,8 +77,8 @@ class Worker:
         lease_ms: The lease duration, extended while a handler runs. If the worker dies, its jobs
             are redelivered after this long.
         wait_ms: The duration of a long poll; capped at half the lease.
-        gather_ms: How long reports are collected into one batch. Default: 2. A step of a workflow
-            starts no such wait, because other steps depend on its report.
+        gather_ms: How long a busy worker collects reports into one batch. Default: 2. A step of a
+            workflow starts no such wait, because other steps depend on its report.
         name: The name shown in attempts and used by `Client.terminate_worker`. Default:
             host-pid-random.
         tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.

@@ -94,6 +94,9 @@ class SingleNodeConsensus:
         asyncio.get_running_loop().call_soon(self._apply)
         return self.last_index
 
+    def announce_commit(self) -> None:
+        """There is no follower."""
+
     def _apply(self) -> None:
         if not self._written:
             return

@@ -54,7 +54,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     times this.
 
     Each such message costs the follower a wakeup. The value is also how far reads on a follower lag
-    when no further entry arrives.
+    when no further entry arrives. An idle leader does not wait; see `Replica.announce_commit`.
     """
 
     sync_every_s: float = 0.1
@@ -200,7 +200,7 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     spacing_s: float = 0.007
     """The minimum time between two entries, or two fifths of it after an almost empty or a full
-    entry. An idle cluster writes at once.
+    entry. An idle cluster writes at once, also after an entry with a single item.
     """
 
     max_in_flight: int = 3

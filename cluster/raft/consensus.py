@@ -267,6 +267,10 @@ class Consensus:
         assert self._engine is not None, "the node has not started"
         return self._engine
 
+    def announce_commit(self) -> None:
+        if (leadership := self._engine.leadership) is not None:
+            leadership.hurry_notice()
+
     def append(self, entry: bytes) -> int:
         if not entry or len(entry) > self._settings.max_entry_bytes:
             raise ValueError(f"an entry has 1 to {self._settings.max_entry_bytes} bytes")

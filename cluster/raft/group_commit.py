@@ -3,11 +3,12 @@
 An idle node writes an entry at the end of the loop iteration in which an operation arrived. Under
 load, entries are spaced apart and few are in flight, so operations accumulate and entries grow. The
 spacing is shorter after a small entry (there is little to collect) and after a full one (the next
-is full too). A client that submits one job at a time gains nothing from spacing and skips it, as
-does an operation that blocks its proposer, if the load is light and no entry is in flight.
-Operations that are not urgent keep a longer spacing, so they usually join the entry of another.
-*Sources* are polled at the moment an entry is assembled, so that they match waiting claims to ready
-executions against the latest state.
+is full too). An entry with a single item has none, so the steps of one job follow each other at
+once, unless such entries come so fast that they are load. A client that submits one job at a time
+gains nothing from spacing and skips it, as does an operation that blocks its proposer, if the load
+is light and no entry is in flight. Operations that are not urgent keep a longer spacing, so they
+usually join the entry of another. *Sources* are polled at the moment an entry is assembled, so that
+they match waiting claims to ready executions against the latest state.
 
 Proposals wait in two queues: new work (create, put, trigger, backfill) and operations on work in
 progress. Under load the second queue has priority, but a quarter of each entry is reserved for new
@@ -65,6 +66,9 @@ _MIN_SPACING_SHARE = 0.4
 """The share of `spacing_s` that follows an almost empty or a full entry."""
 _BUSY_ITEMS = 30
 """An entry with at least this many items is followed by the whole spacing."""
+_LONE_SPACING_SHARE = 0.15
+_LONE_BURST = 8
+"""Entries with a single item keep this share of `spacing_s` on average, but so many need none."""
 _PATIENT_FACTOR = 4
 _MAX_PATIENCE_S = 0.03
 """Operations that may wait keep this multiple of `spacing_s`, up to this time."""
@@ -149,6 +153,8 @@ class GroupCommit(Observer):
         self._woken = False
         self._flush_at: asyncio.Handle | None = None
         self._not_before = float("-inf")
+        self._lone_until = float("-inf")
+        """When the latest entries with a single item would have ended, had they been spaced."""
         self._urgent = False
         """Whether a source, or an operation that may not wait, needs the next entry."""
         self._patient_until = float("-inf")
@@ -491,7 +497,7 @@ class GroupCommit(Observer):
         self._in_flight.append(written)
         self._in_flight_slots += slots
         now = self._clock()
-        self._not_before = now + self._spacing_s(written.weight)
+        self._not_before = self._earliest_after(written.weight, now)
         patience_s = min(_PATIENT_FACTOR * self._settings.spacing_s, _MAX_PATIENCE_S)
         self._patient_until = now + patience_s
         single = slots == 1 if slots else self._single_submit
@@ -501,11 +507,17 @@ class GroupCommit(Observer):
         self.operations += len(proposals)
         self._watch_deadlines()
 
-    def _spacing_s(self, weight: int) -> float:
-        """Return the pause after an entry with `weight` items, in seconds."""
+    def _earliest_after(self, weight: int, now: float) -> float:
+        """Return the earliest time of the entry that follows one with `weight` items."""
+        spacing_s = self._settings.spacing_s
+        if weight == 1:
+            each_s = _LONE_SPACING_SHARE * spacing_s
+            self._lone_until = max(self._lone_until, now) + each_s
+            return self._lone_until - _LONE_BURST * each_s
         full = bool(self.pending) or weight > _FULL_SHARE * self._sizer.slots
         busy = 0.0 if full else min(1.0, weight / _BUSY_ITEMS)
-        return self._settings.spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
+        self._lone_until = now + _LONE_BURST * _LONE_SPACING_SHARE * spacing_s
+        return now + spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
 
     def _encoded(self, proposals: list[Proposal]) -> bytes:
         try:
@@ -531,6 +543,8 @@ class GroupCommit(Observer):
                 except Exception as error:  # noqa: BLE001 — a proposer is no part of consensus
                     self._proposer_failed(error)
         self._schedule()
+        if self._not_before <= self._clock() and written.weight == 1 and not self._in_flight:
+            self._replica.announce_commit()  # a client may be waiting at a follower
 
     def _measure(self, written: WrittenEntry) -> None:
         self._in_flight_slots -= written.slots

@@ -268,6 +268,9 @@ class Replica(Protocol):
             ValueError: The entry is empty or too large.
         """
 
+    def announce_commit(self) -> None:
+        """Tell the followers what is committed now, instead of waiting for an entry to carry it."""
+
     def add_observer(self, observer: Observer) -> None:
         """Observers are called in the order in which they were added."""
 

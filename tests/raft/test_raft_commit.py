@@ -51,6 +51,9 @@ class FakeReplica:
         self.times.append(asyncio.get_running_loop().time())
         return len(self.log)
 
+    def announce_commit(self) -> None:
+        self.announced = self.applied
+
     def commit(self) -> None:
         """Apply the oldest entry that is not applied yet."""
         entry = self.log[self.applied]
@@ -111,15 +114,40 @@ async def test_operations_of_one_loop_iteration_share_an_entry_and_get_their_own
 async def test_idle_node_writes_an_entry_at_once_and_a_busy_one_spaces_entries_out():
     bench = Bench(spacing_s=0.002)
     for number in range(40):
-        bench.commit.propose(number)
+        bench.commit.propose(number, weight=2)
         await asyncio.sleep(0.0005)
         while bench.replica.applied < len(bench.replica.log):
             bench.replica.commit()
     assert bench.replica.times[0] == 0
-    # Of one item: hardly more than two fifths.
+    # Of few items: hardly more than two fifths.
     gaps = [b - a for a, b in pairwise(bench.replica.times)]
     assert min(gaps) >= 0.4 * 0.002 - 1e-6
     assert max(gaps) < 0.0015
+
+
+@virtual
+@pytest.mark.parametrize(("items", "announced"), [(1, 3), (2, 0)])
+async def test_steps_of_one_job_are_written_and_announced_without_a_wait(items, announced):
+    bench = Bench()
+    bench.replica.announced = 0
+    for step in ("create", "claim", "complete"):
+        bench.commit.propose(step, weight=items)
+        await turn()
+        while bench.replica.applied < len(bench.replica.log):
+            bench.replica.commit()
+    assert bench.replica.times == [0] * max(announced, 1)
+    assert bench.replica.announced == announced
+
+
+@virtual
+async def test_a_stream_of_single_items_is_batched():
+    bench = Bench()
+    for number in range(1_000):
+        bench.commit.propose(number)
+        await asyncio.sleep(0.0007)
+        while bench.replica.applied < len(bench.replica.log):
+            bench.replica.commit()
+    assert len(bench.replica.log) < 250
 
 
 async def submit_in_a_loop(bench: Bench, *, at_once: int = 1, beside: int = 0) -> float:
@@ -153,7 +181,7 @@ async def test_entry_spacing_applies_with_several_submitters_or_a_busy_node(load
 
 @virtual
 @pytest.mark.parametrize(
-    ("items", "spacing_s"), [(1, 0.0021), (15, 0.0035), (30, 0.005), (500, 0.005), (700, 0.002)]
+    ("items", "spacing_s"), [(2, 0.0022), (15, 0.0035), (30, 0.005), (500, 0.005), (700, 0.002)]
 )
 async def test_entry_spacing_depends_on_the_size_of_the_previous_entry(items, spacing_s):
     """A busy entry gets the full spacing. A small or a full one gets less."""
@@ -211,11 +239,11 @@ async def test_deferrable_operations_join_an_urgent_entry(cause):
 async def test_blocking_operation_skips_the_spacing_unless_an_entry_is_in_flight():
     bench = Bench()
     for _ in range(3):
-        bench.commit.propose("blocking")
+        bench.commit.propose("blocking", weight=2)
         await turn()
         bench.replica.commit()
     for _ in range(2):
-        bench.commit.propose("blocking")
+        bench.commit.propose("blocking", weight=2)
         await turn()
     assert bench.replica.times == [0] * 4
 

@@ -551,6 +551,17 @@ async def test_commit_index_is_sent_with_the_next_entry_or_shortly_after_on_its_
 
 
 @virtual
+async def test_an_announced_commit_reaches_the_followers_before_the_usual_notice():
+    cluster = await Cluster().start()
+    await asyncio.sleep(0.1)
+    await cluster.propose(b"first")
+    leader = cluster.leader.consensus
+    leader.announce_commit()
+    await asyncio.sleep(cluster.settings.commit_notice_s / 2)
+    assert all(m.consensus.applied_index == leader.last_index for m in cluster.members.values())
+
+
+@virtual
 async def test_follower_does_not_reply_to_a_commit_notice():
     cluster = await Cluster().start()
     await cluster.settled(await cluster.propose(b"first"))

@@ -65,7 +65,7 @@ class Leadership:
         self._sync_policy = LeaderSyncPolicy(engine, engine.journal_sync)
         self._place: tuple[int, int, int, int] | None = None
         self._message: tuple[Append, int]
-        self._notice: asyncio.TimerHandle | None = None
+        self._notice: asyncio.Handle | None = None
 
     def begin(self) -> None:
         """Write the barrier: an empty entry whose commit also commits all earlier entries."""
@@ -399,6 +399,14 @@ class Leadership:
         if self._notice is None and self._progress:
             delay = self._engine.settings.commit_notice_s
             self._notice = self._engine.loop.call_later(delay, lambda: self._send_notices(index))
+
+    def hurry_notice(self) -> None:
+        """Send a scheduled notice in the next loop iteration, unless an entry comes first."""
+        if self._notice is not None:
+            self._notice.cancel()
+            self._notice = self._engine.loop.call_soon(
+                self._send_notices, self._engine.commit_index
+            )
 
     def _cancel_needless_notice(self) -> None:
         """Cancel the notice if an entry has already carried the commit index to every follower."""

@@ -1,4 +1,4 @@
-"""`timeball bench workflow` and `schedule-apply` at a small size. Speed is not asserted."""
+"""`timeball bench workflow`, `schedule-apply` and `round-trip`, small. Speed is not asserted."""
 
 import json
 
@@ -21,3 +21,12 @@ def test_a_benchmark_reports_its_ratios(words, limits, monkeypatch):
     assert [one["limit"] for one in ratios] == limits
     for one in ratios:
         assert one["ratio"] == one["measured_ms"][0] / one["baseline_ms"][0] > 0
+
+
+def test_the_round_trip_has_the_time_of_each_stage():
+    result = CliRunner().invoke(bench, "round-trip --jobs 1")
+    assert result.exit_code == 0, result.output
+    times = json.loads(result.stdout)
+    stages = sum(times[f"{stage}_ms"] for stage in ("enqueue", "delivery", "report"))
+    assert times["result_ms"] == pytest.approx(stages, abs=0.03)
+    assert times["child_ms"] > 0

@@ -89,15 +89,15 @@ def test_worker_without_free_slots_does_not_claim(kit) -> None:
     kit.run(scenario())
 
 
-def test_completions_are_batched_into_one_request(kit) -> None:
+def test_an_idle_worker_reports_at_once_and_a_busy_one_in_batches(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             await asyncio.sleep(context.payload["number"] / 200_000)
 
         grant = kit.granted(*[kit.delivery(n) for n in range(200)])
         async with working(kit, handler, grant, concurrency=200) as (peer, worker):
-            await peer.until(lambda: peer.to(COMPLETE))
-        assert [len(seen.body["items"]) for seen in peer.to(COMPLETE)] == [200]
+            await peer.until(lambda: len(peer.to(COMPLETE)) == 2)
+        assert [len(seen.body["items"]) for seen in peer.to(COMPLETE)] == [1, 199]
         assert worker.counts["completed"] == 200
 
     kit.run(scenario())

@@ -150,6 +150,7 @@ def test_leases_of_an_unanswered_claim_are_recovered_by_its_retry(kit) -> None:
 
     async def scenario() -> None:
         async def handler(context):
+            await asyncio.sleep(0.001)
             return "done"
 
         async with kit.peers(1) as [peer], Client(peer.url) as client:

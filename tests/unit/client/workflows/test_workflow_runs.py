@@ -297,7 +297,13 @@ async def test_an_output_is_not_confused_with_added_steps(timeball_cluster):
 @pytest.mark.timeball(tasks=[])
 async def test_the_report_of_a_step_does_not_wait_for_a_batch(timeball_cluster):
     client, start = timeball_cluster.client(), timeball_cluster.now
-    async with Worker(client, tasks=[square], gather_ms=5_000):
+
+    @task
+    async def slow() -> None:
+        await asyncio.sleep(8)
+
+    async with Worker(client, tasks=[square, slow], gather_ms=5_000):
+        await slow.submit(client)  # a worker with no other lease expects no further report
         run = await Workflow(square.step(square.step(2).output)).submit(client)
         assert await run.result() == 16
         assert timeball_cluster.now - start < timedelta(seconds=1)
