@@ -23,6 +23,7 @@ from timeball.cluster.state.apply import (
     children,
     dead_letters,
     deadlines,
+    declines,
     executions,
     job_updates,
     jobs,
@@ -39,7 +40,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job, declare_queue
-from timeball.cluster.state.apply.durable import room
+from timeball.cluster.state.apply.durable import pins, room
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.send_or_start import send_or_start
@@ -187,6 +188,9 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Succeed: leases.succeed,
     operations.Fail: leases.fail,
     operations.Release: leases.release,
+    operations.Decline: declines.decline,
+    operations.MoveRuns: pins.move_runs,
+    operations.DrainVersion: pins.drain_version,
     operations.Expire: leases.expire,
     operations.AdvanceTimetables: timetables.advance_timetables,
     operations.Replay: dead_letters.replay,

@@ -136,6 +136,7 @@ class StateReader:
         """By queue and app."""
         self.served: Collection[str] = store.served
         """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
+        self.draining_versions: Collection[str] = store.draining_versions
         self.pending = store.pending
         """Every scheduled execution by its due time."""
         self.deadlines = store.deadlines

@@ -138,6 +138,8 @@ class Store:
         self.store_uses: dict[tuple[str, str], StoreUse] = {}
         self.served: dict[str, None] = {}
         """The queues that have ever had a worker; see `apply.workers`."""
+        self.draining_versions: dict[str, None] = {}
+        """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()
         self.declarations = Declarations()
         self.outbox = RowReceipts()
@@ -279,7 +281,7 @@ class Store:
             + self.receipts.size
             + self.declarations.size
             + _DECLARED_QUEUE_BYTES * len(self.declarations.queues)
-            + _SERVED_QUEUE_BYTES * len(self.served)
+            + _SERVED_QUEUE_BYTES * (len(self.served) + len(self.draining_versions))
             + _STORE_USE_BYTES * len(self.store_uses)
             + self.outbox.size
             + self.api_keys.size

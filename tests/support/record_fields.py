@@ -24,10 +24,12 @@ from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrit
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
+    Claim,
     ConfigureLimit,
     ConfigureQueue,
     DeclareLimit,
     DeclareQueue,
+    DrainVersion,
     HoldLimit,
     InstructWorker,
     ServeQueues,
@@ -220,6 +222,9 @@ def durable_state():
         else:
             driver.suspend(run, "second")
             driver.apply(SetPaused(run.job.id, run.nominal_ms, True, "why"))
+    run = driver.submit(options=Options(pin="shop"))
+    driver.apply(Claim("w", "", 60_000, [(run.job.id, run.nominal_ms)], ("version:shop@1",)))
+    driver.apply(DrainVersion("shop@1", True))
     driver.apply(ConfigureQueue(run.job.queue, -1, QueueChange(max_concurrency_per_key=1)))
     for key in ("ends", "cleans up", "holds"):
         options = Options(concurrency_key=key, cleanup_timeout_ms=60_000, hold_key=True)

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
-from timeball.cluster.state.apply.durable import overdraft, tables
+from timeball.cluster.state.apply.durable import overdraft, pins, tables
 from timeball.cluster.state.apply.durable.endings import child_of, settle_call
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.streams import Streams
@@ -45,6 +45,7 @@ def call(
         return settle_call(store, parent, pending.name, child)
     tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
     _note_queue(store, child, parent)
+    pins.inherit(store, child, parent)
     if shared:
         streams = tables.table_of(store, child).streams = Streams()
         streams.shared = shared

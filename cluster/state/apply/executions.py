@@ -143,6 +143,8 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
         store.retrying[execution] = None
     if execution.table is not None and _keeps_key(store, execution.job, event):
         store.durable.keys.add(execution)
+    if event is TransitionEvent.REPLAY:
+        store.durable.add_pinned(execution)
     _charge_unfinished(store, execution, counts)
     counts.scheduled += 1
     store.touched.append(execution)
@@ -321,6 +323,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     assert isinstance(executions, dict)
     counts = store.queues[job.queue]
     _leave(store, execution, counts)
+    store.durable.discard_pinned(execution)
     move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
     store.deadlines.discard(execution)
     counts.total_skipped += 1

@@ -24,7 +24,7 @@ from msgspec.structs import astuple, replace
 from timeball.cluster.state.apply import cleanup, deadlines
 from timeball.cluster.state.apply.admission import admit, give_back, note_start
 from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import room, streams
+from timeball.cluster.state.apply.durable import pins, room, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
 from timeball.cluster.state.apply.executions import (
     CLEANUP_FAILED,
@@ -158,6 +158,8 @@ def _lease(
         not _can_run(operation, options) or expires_by(execution, now_ms)
     ):
         return False
+    if execution.table is not None and not pins.may_lease(execution, operation.offered):
+        return False
     if store.debounced.count and _is_debouncing(store, execution):
         return False
     claimed_ms = execution.due_ms
@@ -182,6 +184,8 @@ def _lease(
         store.recharge(execution)
         if execution.table is not None:
             streams.discard_unkept(store, execution)
+    if options is not NO_OPTIONS and options.pin:
+        pins.begin(store, execution, operation.offered)
     job, due_ms = execution.job, execution.due_ms
     store.events.add(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
@@ -424,14 +428,23 @@ def _release(store: Store, job_id: int, nominal_ms: int, token: int, unstarted: 
     if verdict is not _ACCEPTED:
         return verdict
     if unstarted:
-        give_back(store, execution)
-    _release_attempt(store, execution)
+        release_unstarted(store, execution)
+    else:
+        _release_attempt(store, execution)
     return verdict
 
 
-def _release_attempt(store: Store, execution: Execution) -> None:
+def release_unstarted(store: Store, execution: Execution, due_ms: int = 0) -> None:
+    """Release a lease whose handler has not run. It keeps no share of a limit, and no version."""
+    give_back(store, execution)
+    pins.undo(store, execution)
+    _release_attempt(store, execution, due_ms)
+
+
+def _release_attempt(store: Store, execution: Execution, due_ms: int = 0) -> None:
     """End the latest attempt without counting it."""
-    due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
+    if not due_ms:
+        due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
     refund_attempt(store, execution, Outcome.RELEASED, 0, b"")
     if execution.cancel_requested and not execution.cleans_up:
         cleanup.resume_or_end(store, execution, TransitionEvent.RELEASE)
@@ -474,8 +487,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
         return _stale_or_finished(execution, token)
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):
-        give_back(store, execution)
-        _release_attempt(store, execution)
+        release_unstarted(store, execution)
         return _ACCEPTED
     if execution.latest.error is not None:  # its worker has reported the timeout
         outcome = Outcome.TIMED_OUT

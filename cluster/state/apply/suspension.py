@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import admission, checkpoints, cleanup, leases
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import deadlocks, overdraft, room, tables
+from timeball.cluster.state.apply.durable import deadlocks, overdraft, pins, room, tables
 from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
@@ -152,6 +152,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     for reply in kept:
         table.put(reply)
     table.generation += 1
+    pins.restart(store, execution)
     execution.attempts_used = 0
     kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))

@@ -89,7 +89,9 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
         store.queue_names.remove(source.name)
     job.version += 1
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
+    store.durable.discard_pinned(execution)
     job.queue = target.name
+    store.durable.add_pinned(execution)
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.touched.append(execution)
     return ""

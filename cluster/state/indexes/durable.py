@@ -50,6 +50,8 @@ class DurableIndex:
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""
+        self.pinned: dict[str, dict[str, dict[Execution, None]]] = {}
+        """The pinned executions by version and queue. No value is empty."""
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
         self._awaited: dict[Execution, set[int]] = {}
@@ -75,6 +77,7 @@ class DurableIndex:
             self.keys.add_lease(execution)
         for job_id in table.awaited.values():
             self.add_waiter(execution, job_id)
+        self.add_pinned(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
 
@@ -111,6 +114,22 @@ class DurableIndex:
         """Undo every `add_waiter` of an execution that ends or restarts."""
         for job_id in list(self._awaited.get(waiter, ())):
             self.discard_waiter(waiter, job_id)
+
+    def add_pinned(self, execution: Execution) -> None:
+        """List an unfinished execution under its version, if it has one."""
+        if version := execution.version:
+            by_queue = self.pinned.setdefault(version, {})
+            by_queue.setdefault(execution.job.queue, {})[execution] = None
+
+    def discard_pinned(self, execution: Execution) -> None:
+        """Undo `add_pinned`, before the execution ends or changes its version or its queue."""
+        by_queue, queue = self.pinned.get(execution.version), execution.job.queue
+        if by_queue is not None and execution in by_queue.get(queue, ()):
+            del by_queue[queue][execution]
+            if not by_queue[queue]:
+                del by_queue[queue]
+            if not by_queue:
+                del self.pinned[execution.version]
 
     def add_debt(self, execution: Execution, size: int) -> None:
         """Raise or lower the debt of an execution that has a table."""

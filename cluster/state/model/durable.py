@@ -29,6 +29,7 @@ from timeball.cluster.state.schema.durable import (
     Message,
     Parent,
     Pause,
+    Pin,
     TableRecord,
     max_table_bytes,
 )
@@ -41,6 +42,7 @@ TABLE_BYTES: Final = 1_500
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
+_PIN_BYTES: Final = 250
 _AWAITED_BYTES: Final = 800
 """Includes the waiter's place in `DurableIndex`."""
 _USE_BYTES: Final = 250
@@ -134,6 +136,7 @@ class ExecutionTable:
         self.deadline_from_ms = 0
         """The time from which the job's deadline counts; 0 for the nominal time."""
         self.pause: Pause | None = None
+        self.pin: Pin | None = None
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -163,6 +166,7 @@ class ExecutionTable:
             self.activity,
             self.deadline_from_ms,
             self.pause,
+            self.pin,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -208,6 +212,7 @@ class ExecutionTable:
         table.continues = record.continues
         table.activity = record.activity
         table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
+        table.pin = record.pin
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -226,6 +231,8 @@ class ExecutionTable:
         """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
         texts = self._past_bytes + self.warning_bytes + self.stream_bytes
+        if self.pin is not None:
+            texts += _PIN_BYTES
         texts += 0 if self.pause is None else warning_bytes(self.pause.reason)
         return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + texts
 

@@ -192,6 +192,12 @@ class Execution:
         return table is not None and table.activity is Activity.IDLE
 
     @property
+    def version(self) -> str:
+        """The version of its app that it is pinned to, as `APP@VERSION`; "" for none."""
+        table = self.table
+        return "" if table is None or table.pin is None else table.pin.version
+
+    @property
     def resumes(self) -> bool:
         """Whether it has not been claimed since it suspended. It may have been woken."""
         if self.table is None or self.tries is None:

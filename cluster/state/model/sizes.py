@@ -148,6 +148,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += _DEADLINE if options.deadline_ms else 0
         if options.limits:
             size += uses_bytes(options.limits)
+        size += string_bytes(options.pin)
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

@@ -142,6 +142,7 @@ OPTION_LEVELS: dict[str, int] = {
     "hold_key": feature_levels.HELD_KEYS,
     "deadline_ms": feature_levels.DEADLINES,
     "limits": feature_levels.NAMED_LIMITS,
+    "pin": feature_levels.PINNED_RUNS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -173,6 +174,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_ms: int = 0
     limits: Uses = ()
     """Each lease needs all of these; see `apply.admission`."""
+    pin: str = ""
+    """The app to whose version each execution is pinned; see `apply.durable.pins`."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

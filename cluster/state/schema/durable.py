@@ -182,6 +182,20 @@ class Activity(enum.IntEnum):
     RETURNING = 2
 
 
+VERSION_TAG = "version:"
+"""A worker offers this prefix followed by `APP@VERSION` as a tag."""
+
+
+class Pin(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The version that an execution runs on, as `APP@VERSION`, and the lease that chose it.
+
+    `token` is 0 if the version is the parent's, or if an operator has chosen it.
+    """
+
+    version: str
+    token: int = 0
+
+
 class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The stored fields of a `model.durable.ExecutionTable`, which explains them."""
 
@@ -210,6 +224,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     activity: Activity = Activity.ACTIVE  # feature level 13
     deadline_from_ms: int = 0  # feature level 14, like the next
     pause: Pause | None = None
+    pin: Pin | None = None  # feature level 14
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -99,3 +99,6 @@ SEND_OR_START: Final = 14  # and closing an inbox
 
 AWAITED_JOBS: Final = 14  # a call may wait for a job that is not its child
 CONTINUATIONS: Final = 14  # a new job may begin with the checkpoints of an ended one
+
+DECLINES: Final = 14  # a worker leaves a job whose arguments do not fit to other workers
+PINNED_RUNS: Final = 14  # a run stays on the version of its app that began it

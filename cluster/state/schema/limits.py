@@ -42,6 +42,7 @@ MAX_KEY_CHARS: Final = 256
 """Idempotency keys, partition keys and request ids."""
 MAX_FINGERPRINT_BYTES: Final = 64
 MAX_WORKER_CHARS: Final = 200
+MAX_DRAINING_VERSIONS = 1_000
 MAX_SERVED_QUEUES = 2_000
 """Queues that are remembered to have had a worker."""
 MAX_INSTRUCTIONS = 100_000

@@ -1123,6 +1123,38 @@ class SendOrStart(Operation, frozen=True, tag=110):
     aliases: tuple[str, ...] = ()
 
 
+class Decline(Operation, frozen=True, tag=100):
+    """Release leases whose arguments do not fit, and store why. Result: one `ItemResult` each.
+
+    They count against no rate limit. Of each item, only the lease and `message` are used.
+    """
+
+    LEVEL = feature_levels.DECLINES
+    ITEMS = "items"
+
+    items: Sequence[Failure]
+
+
+class MoveRuns(AdminOperation, frozen=True, tag=101):
+    """Pin executions (job, nominal_ms) of one version to another. Result: how many it moved."""
+
+    LEVEL = feature_levels.PINNED_RUNS
+    ITEMS = "executions"
+
+    executions: Sequence[tuple[int, int]]
+    source: str
+    target: str
+
+
+class DrainVersion(AdminOperation, frozen=True, tag=102):
+    """Set whether a version's workers get only its pinned runs. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.PINNED_RUNS
+
+    version: str
+    draining: bool
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

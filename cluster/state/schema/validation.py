@@ -59,6 +59,7 @@ def is_valid_options(options: Options) -> bool:
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
         and len(options.task) <= limits.MAX_TASK_CHARS
+        and len(options.pin) <= limits.MAX_TAG_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)
         and (not options.limits or (are_valid_uses(options.limits) and workflow is None))

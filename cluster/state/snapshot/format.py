@@ -162,6 +162,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.SERVED_QUEUES, list[str]),
         (sections.STORE_USES, list[StoreUse]),
         (sections.LIMITS, list[AnyLimitRecord]),
+        (sections.DRAINING_VERSIONS, list[str]),
         (sections.END, list[int]),
     )
 }

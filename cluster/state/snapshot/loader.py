@@ -169,6 +169,8 @@ class SnapshotLoader(JobLoader):
             load_limit_record(store, record)
         elif kind == sections.SERVED_QUEUES:
             store.served[record] = None
+        elif kind == sections.DRAINING_VERSIONS:
+            store.draining_versions[record] = None
         elif kind == sections.STORE_USES:
             store.store_uses[record.queue, record.app] = record
         elif kind == sections.OUTBOX:

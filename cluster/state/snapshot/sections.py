@@ -30,6 +30,7 @@ DECLARED_QUEUES = 20
 SERVED_QUEUES = 21
 STORE_USES = 22
 LIMITS = 23
+DRAINING_VERSIONS = 26
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
@@ -48,6 +49,7 @@ LEVELS: Final[dict[int, int]] = {
     SERVED_QUEUES: feature_levels.SERVED_QUEUES,
     STORE_USES: feature_levels.STORE_USES,
     LIMITS: feature_levels.NAMED_LIMITS,
+    DRAINING_VERSIONS: feature_levels.PINNED_RUNS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

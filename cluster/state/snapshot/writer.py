@@ -149,6 +149,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.SERVED_QUEUES: list(store.served),
         sections.STORE_USES: list(store.store_uses.values()),
         sections.LIMITS: store.limits.records(),
+        sections.DRAINING_VERSIONS: list(store.draining_versions),
     }
 
 

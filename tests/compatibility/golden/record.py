@@ -346,6 +346,27 @@ class Recorder:
         for operation in (*chosen, operations.ResetStores(), *reversed(chosen)):
             self.apply(self.entries[-1][0] + 1, [operation])
 
+    def record_deploys(self, count: int) -> None:
+        """Append entries in which pinned jobs are claimed by versions, declined and moved."""
+        rng, versions, runs = self.rng, ["shop@1", "shop@2"], []
+        self.apply(self.entries[-1][0] + 1, [SetBudget(Budget())])
+        for _ in range(count):
+            index = self.entries[-1][0] + 1
+            self.now_ms += rng.choice([0, 40, 300])
+            job = operations.NewJob("deploys", b"\xc0", options=Options(pin="shop"))
+            chosen = [CreateJobs("", [job])]
+            chosen.append(operations.DrainVersion(rng.choice(versions), rng.random() < 0.6))
+            for run in rng.sample(runs, min(3, len(runs))):
+                name, offered = (run.job.id, run.nominal_ms), (f"version:{rng.choice(versions)}",)
+                failure = operations.Failure(*name, run.token, message="é")
+                claim = Claim("w0", "", 5_000, [name], offered)
+                reports = [operations.Decline([failure]), operations.Fail([failure])]
+                move = operations.MoveRuns([name], *rng.sample(versions, 2))
+                chosen.append(rng.choice([claim, claim, *reports, move]))
+            self.apply(index, chosen)
+            if created := self.machine.job(index * operations.NUMBERED_PER_ENTRY):
+                runs.append(created.executions)
+
     def record_deadlines_and_pauses(self, count: int) -> None:
         """Append entries in which jobs with deadlines are paused and resumed, and reach them."""
         rng = self.rng
@@ -929,6 +950,7 @@ def main() -> None:
     recorder.record_store_uses()
     recorder.record_deadlines_and_pauses(60)
     recorder.record_named_limits(150)
+    recorder.record_deploys(40)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -38,6 +38,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     table = execution.table
     assert table is not None
     store.durable.clear_debt(execution)
+    store.durable.discard_pinned(execution)
     table.abandoned = table.failure_reported = False
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
