@@ -76,9 +76,6 @@ class Copy:
         self._environment = {
             **os.environ,
             broken_patch.REPORT_FILE: str(self._stale_names),
-            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # loading all of them takes most of a run
-            "PYTEST_PLUGINS": "pytest_asyncio.plugin,pytest_timeout,_hypothesis_pytestplugin,"
-            "timeball.bench.pytest_plugin",
             "PYTHONPATH": f"{packages.parent}{os.pathsep}{self.root / 'tests'}",
             "PYTHONSAFEPATH": "1",
             "COLUMNS": "1000",  # so that test names are not truncated
