@@ -35,7 +35,7 @@ REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -exec rm -f {} +
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
 # Real processes wait much of the time, and the tests of a file often share a cluster.
-BY_FILE := --dist loadfile --numprocesses
+BY_FILE := --dist loadfile --no-loadscope-reorder --numprocesses
 # The tests of the compiled modules. CI runs the quick ones on both cores.
 CORE_TESTS := tests/unit/wheel tests/compatibility/golden tests/properties/test_state_fuzz.py \
 	$(addprefix tests/unit/cluster/,api archive dispatch http runtime state workflows) \

@@ -6,6 +6,7 @@ import gc
 import importlib.util
 import logging
 import os
+from collections import Counter
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytest_plugins = ["support.fixtures"]
+if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
+    pytest_plugins.append("schemathesis.pytest.plugin")
 
 TESTS = Path(__file__).parent
 SLOW = (
@@ -71,7 +74,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("slow")
         (kept if wanted in (None, phase) else others).append(item)
     config.hook.pytest_deselected(items=others)
-    items[:] = kept
+    items[:] = _in_order_of_files(kept) if wanted in phases.WITH_REAL_PROCESSES else kept
+
+
+def _in_order_of_files(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Put the users of `shared_cluster` last, since it takes CPU time until the session ends.
+
+    Otherwise large files come first, so that the parallel workers end together.
+    """
+    sizes = Counter(item.path for item in items)
+    sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
+    return sorted(items, key=lambda item: (item.path in sharing, -sizes[item.path]))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -83,6 +96,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(5_000)  # the default of 700 causes many full collections
         gc.enable()
 
 
