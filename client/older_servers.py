@@ -51,11 +51,17 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.client.headers import TRACE_HEADERS, is_call
-from timeball.client.messages import DeclarationResult, Failure, Report, Success, Suspension
+from timeball.client.messages import DeclarationResult, Failure, Hold, Report, Success, Suspension
 
 T = TypeVar("T")
-Outcome = TypeVar("Outcome", Success, Failure, Suspension)
-_REPORT_DETAILS = {"output": "", "progress": None, "warnings": None, "drop": None}
+Outcome = TypeVar("Outcome", Success, Failure, Suspension, Hold)
+_REPORT_DETAILS = {
+    "output": "",
+    "progress": None,
+    "warnings": None,
+    "drop": None,
+    "unstarted": False,
+}
 """The fields that a report can do without, and their defaults."""
 
 

@@ -102,6 +102,12 @@ class CheckpointTable:
         """Whether a checkpoint exists and is not pending."""
         return (stored := self.stored.get(name)) is not None and stored.status != "pending"
 
+    def waits_for_different_keys(self, names: Sequence[str]) -> bool:
+        """Whether these checkpoints include pending acquisitions whose limits or keys differ."""
+        pending = (x for x in map(self.stored.get, names) if x and x.status == "pending")
+        wanted = (x.acquisition.limits for x in pending if x.acquisition is not None)
+        return len({frozenset((use.name, use.key) for use in uses) for uses in wanted}) > 1
+
     async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
         """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context

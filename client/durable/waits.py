@@ -297,7 +297,7 @@ class Waits:
                 if tasks := self._tasks_of_blocked():
                     has_rested = False
                     post(loop := tasks[0].get_loop(), self._watch_soon, loop)
-                elif self._in_flight or self.are_threads_working():
+                elif self._in_flight or self.are_threads_working() or self._must_stay():
                     has_rested = False
                 elif has_rested:
                     break
@@ -429,7 +429,7 @@ class Waits:
         ):
             self._quiet = checks = 0
             action()
-        elif action is None and not self._held:
+        elif action is None and not (self._held or is_resting):
             self._warn_if_held(loop.time())
         if checks < _PROMPT_CHECKS or self._quiet:
             self._watcher = loop.call_soon(self._watch, loop, checks + 1)
@@ -459,10 +459,15 @@ class Waits:
         if not is_resting:
             return None
         if not self._held:
-            return partial(self._suspend, roots, timers)
+            return None if self._must_stay() else partial(self._suspend, roots, timers)
         has_timers = any(timer not in self._interruptions.declared for timer in timers)
         may_end_soon = has_timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
         return None if may_end_soon else self._give_up
+
+    def _must_stay(self) -> bool:
+        """A suspension waits for the keys of one acquisition only, which would delay the others."""
+        may_stay = self._writer.can_watch and not (self._leaving or self._idleness.is_evicted)
+        return may_stay and self._table.waits_for_different_keys(self._parked_names())
 
     def _due_timer(self, timers: list[Timer]) -> Timer | None:
         """Return the stored time limit that must expire before any further turn."""

@@ -223,7 +223,8 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
     - `cleaned_up`: never, because a cancelled execution has finished its clean-up
 
-    `started_ms`, `output`, `progress` and `warnings` are as in `Success`.
+    `started_ms`, `output`, `progress` and `warnings` are as in `Success`, and `unstarted` is as in
+    `Hold`.
     """
 
     execution_id: str
@@ -238,6 +239,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     warnings: tuple[str, ...] | None = None
     drop: _Names | None = None
     cleaned_up: bool = False
+    unstarted: bool = False
 
 
 class Suspensions(Request, frozen=True):

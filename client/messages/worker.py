@@ -109,11 +109,13 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     repeated_expiries: tuple[int, ...] = ()
 
 
-class Hold(Request, frozen=True):
+class Hold(Request, frozen=True, omit_defaults=True):
     """Identifies a lease: an execution and its fencing token."""
 
     execution_id: str
     token: Token
+    unstarted: bool = False
+    """For a release: its handler was never called, so it gives its share of rate limits back."""
 
 
 class Holds(Request, frozen=True):
@@ -206,10 +208,11 @@ class Failures(Request, frozen=True):
     items: Annotated[list[Failure], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
-class SingleHold(Request, frozen=True):
-    """The fencing token for the execution in the request path."""
+class SingleHold(Request, frozen=True, omit_defaults=True):
+    """The fencing token for the execution in the request path; see `Hold`."""
 
     token: Token
+    unstarted: bool = False
 
 
 class SingleBeat(Request, frozen=True, omit_defaults=True):

@@ -27,6 +27,8 @@ from timeball.client.store.references import places_in
 BEATS_PER_LEASE: Final = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
 NEVER_MS: Final = 1 << 61
+LOADING_NOTE: Final = "loading"
+"""In the notes of a context until its values have been loaded from the object store."""
 _OUTLIVED: Final = (
     "the attempt did not end in time while its worker process was replaced; give the job a "
     "timeout_ms, or raise --recycle-drain"
@@ -95,6 +97,15 @@ class Lease:
     @property
     def hold(self) -> Hold:
         return Hold(self.delivery.execution_id, self.delivery.token)
+
+    @property
+    def has_called_handler(self) -> bool:
+        return self.started and LOADING_NOTE not in self.context.notes
+
+    @property
+    def release(self) -> Hold:
+        delivery = self.delivery
+        return Hold(delivery.execution_id, delivery.token, not self.has_called_handler)
 
     def runs_in_loop(self) -> bool:
         """Whether it needs a task, for its handler, for middleware or to load its values."""

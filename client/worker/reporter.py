@@ -198,7 +198,9 @@ class Reporter:
         self._failures = ReportQueue[Failure](
             ReportFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng, held
         )
-        self._releases = ReportQueue[Hold](client.release, partial(settle, "released"), 0, rng)
+        self._releases = ReportQueue[Hold](
+            ReportFallback[Hold](client.release), partial(settle, "released"), 0, rng
+        )
         self._suspensions = ReportQueue[Suspension](
             ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
@@ -288,7 +290,7 @@ class Reporter:
         for task, lease in self.uploads.items():
             if task.cancel():
                 log.warning("%s will run again: its value is not stored", self._describe(lease))
-                self._releases.put(lease, lease.hold)
+                self._releases.put(lease, lease.release)
 
     def output(self, lease: Lease, has_failed: bool = False) -> str:
         """Return what is stored of an attempt's output."""
@@ -328,7 +330,7 @@ class Reporter:
     def release(self, lease: Lease) -> None:
         """Return an execution to its queue without using an attempt."""
         lease.finished = True
-        self._releases.put(lease, lease.hold)
+        self._releases.put(lease, lease.release)
         self.notifier.notify_interrupted(lease)
 
     def suspend(self, lease: Lease) -> None:
@@ -339,6 +341,8 @@ class Reporter:
         report = replace(
             durable.suspension, output=self.output(lease), **lease.context.annotations()
         )
+        if not lease.has_called_handler:
+            report = replace(report, unstarted=True)
         if report.value is not None and holds_values(report):
             self._upload(lease, report, self._suspensions, self._settle_suspensions)
         else:

@@ -34,7 +34,7 @@ from timeball.client.messages import (
 from timeball.client.sensitive import arguments_in
 from timeball.client.store.references import places_in
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import LOADING_NOTE, Lease
 from timeball.client.worker.store_watch import StoreWatch
 from timeball.client.workflows.steps import INPUTS
 
@@ -79,6 +79,7 @@ class Transfers:
     async def load_values(self, lease: Lease) -> None:
         """Replace the references in a lease's delivery with their values, or postpone it."""
         context, delivery = lease.context, lease.delivery
+        context.notes[LOADING_NOTE] = True
 
         def check(is_outage: bool) -> None:
             if is_outage:
@@ -105,6 +106,7 @@ class Transfers:
             context.delivery = await loaded(self._client, delivery, check)
             await self.slots[lease.queue].rejoin(lease)
         context.notes.pop(MASKER_NOTE, None)  # that of a warning does not know the values
+        del context.notes[LOADING_NOTE]
 
     async def upload(self, lease: Lease, report: Item) -> Item:
         """Return a report with references in place of its large values."""

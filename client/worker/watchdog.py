@@ -12,10 +12,13 @@ import sys
 import threading
 import traceback
 from collections.abc import Sequence
+from functools import partial
 
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
+from timeball.client.messages import Hold
+from timeball.client.older_servers import ReportFallback
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import BEATS_PER_LEASE
@@ -114,7 +117,8 @@ class Watchdog:
         try:
             if withdraw:
                 await client.withdraw_claims(self._withdraw(), timeout_ms=_TIMEOUT_MS)
-            await client.release([lease.hold for lease in buffered], timeout_ms=_TIMEOUT_MS)
+            release = ReportFallback[Hold](partial(client.release, timeout_ms=_TIMEOUT_MS))
+            await release([lease.release for lease in buffered])
         except TimeballError as error:
             log.info("could not return executions while the event loop is blocked: %s", error)
 

@@ -228,7 +228,13 @@ def _start(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdic
 
 
 def _release(call: ApiCall, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    return _report(call, ids, items, _hold, operations.Release)
+    may_return = call.services.state.level >= feature_levels.UNUSED_LEASES
+    unstarted = {item.token for item in items if item.unstarted and may_return}
+
+    def release(holds: list[tuple[int, int, int]]) -> operations.Release:
+        return operations.Release(holds, [hold[2] for hold in holds if hold[2] in unstarted])
+
+    return _report(call, ids, items, _hold, release)
 
 
 _declare_report("start", "Report that work began", _start, messages.Holds, messages.SingleHold)
