@@ -1,7 +1,8 @@
 """Prints pip constraints for `make test-lowest`.
 
-Everything that users install is pinned to the lowest version that pyproject.toml allows. The test
-runners keep their versions from constraints.txt, and pip chooses the rest to fit.
+Everything that users install is pinned to the lowest version that pyproject.toml allows, except
+for `RAISED`. The test runners keep their versions from constraints.txt, and pip chooses the rest to
+fit.
 """
 
 from __future__ import annotations
@@ -11,13 +12,15 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+RAISED = {"cryptography": "45.0.1", "opentelemetry-api": "1.28", "pydantic": "2.12.2"}
+"""The lowest versions that the agent frameworks and their tests accept."""
 
 
 def lowest(requirement: str) -> str:
     bound = re.match(r"([\w.-]+)[>=]=([\w.]+)", requirement)
     if bound is None:
         raise SystemExit(f"pyproject.toml: write {requirement} with its lower bound first")
-    return f"{bound[1]}=={bound[2]}"
+    return f"{bound[1]}=={RAISED.get(bound[1], bound[2])}"
 
 
 def main() -> None:
