@@ -1,6 +1,6 @@
 """Calls the handlers of one queue in tasks, threads and processes, as its `Slots` allow.
 
-An async handler, or any handler under middleware, runs in a task; see `SharedTask`. Otherwise a
+An async handler, or any handler under middleware, runs in a task of its own. Otherwise a
 thread takes the slot and runs buffered executions one after another, without waiting for the event
 loop in between.
 """
@@ -15,7 +15,7 @@ from functools import partial
 
 from timeball.client.durable.branches import mark_as_root
 from timeball.client.durable.run import run_over
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.executors import HandlerSpec, Mailbox, ThreadPool, call_plain
 from timeball.client.handlers.exits import HandlerExited
@@ -23,12 +23,7 @@ from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.middleware import HandlerMiddleware, call_through
 from timeball.client.worker.lease import Lease, Outcome, Route
-from timeball.client.worker.slots import (
-    SharedTask,
-    SlotEnvironment,
-    Slots,
-    needs_committed_start,
-)
+from timeball.client.worker.slots import SlotEnvironment, Slots, needs_committed_start
 from timeball.client.worker.transfers import Transfers
 
 
@@ -83,42 +78,36 @@ class HandlerRunner:
             # Not `create_task`: an eager task factory would run the handler right here.
             run = self._run_in_task(lease)
             lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
-            self.slots.starting_tasks += 1
 
     # --- handlers in tasks -------------------------------------------------------------------
 
     async def _run_in_task(self, lease: Lease) -> None:
-        """Run a lease, then buffered ones in the same slot for as long as the task is reusable."""
-        slots, shared = self.slots, SharedTask(lease)
-        slots.starting_tasks -= 1
-        while True:
-            context, chosen = lease.context, lease.handler
-            outcome: Outcome
-            try:
-                slots.begin(lease)
-                shared.enter(lease)
-                if lease.needs_store:
-                    await self._transfers.load_values(lease)
-                if chosen is not None and chosen.run_in == "loop":
-                    result = await chosen.function(context)
-                else:
-                    result = await self._call_through_middleware(lease)
-                if context.durable is not None:
-                    context.durable.check()
-                if context.follow_ups is not None:
-                    await context.follow_ups.finish()
-                outcome = None if result is None else encode_result(result)
-            except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
-                outcome = _caught(error, context)
-            if context.durable is not None and not isinstance(outcome, GeneratorExit):
-                with suppress(asyncio.CancelledError):  # the lease was interrupted
-                    await context.durable.drain(outcome)
-                outcome = context.durable.end(outcome)
-            if self._closed or self._loop.is_closed():
-                return
-            if (successor := slots.end_in_task(lease, outcome, shared)) is None:
-                return
-            lease = successor
+        slots, context, chosen = self.slots, lease.context, lease.handler
+        outcome: Outcome
+        try:
+            slots.begin(lease)
+            lease.cancellable = True
+            CURRENT.set(context)
+            if lease.needs_store:
+                await self._transfers.load_values(lease)
+            if chosen is not None and chosen.run_in == "loop":
+                result = await chosen.function(context)
+            else:
+                result = await self._call_through_middleware(lease)
+            if context.durable is not None:
+                context.durable.check()
+            if context.follow_ups is not None:
+                await context.follow_ups.finish()
+            outcome = None if result is None else encode_result(result)
+        except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
+            outcome = _caught(error, context)
+        if context.durable is not None and not isinstance(outcome, GeneratorExit):
+            with suppress(asyncio.CancelledError):  # the lease was interrupted
+                await context.durable.drain(outcome)
+            outcome = context.durable.end(outcome)
+        if not (self._closed or self._loop.is_closed()):
+            slots.end(lease)
+            slots.finish(lease, outcome)
 
     async def _call_through_middleware(self, lease: Lease) -> object:
         result = await call_through(self._middleware, partial(self._call, lease), lease.context)

@@ -15,21 +15,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context, copy_context
-from gc import get_referents
-from sys import getrefcount
 from typing import Final
-from weakref import getweakrefcount
 
-from timeball.client.handlers.context import (
-    CURRENT,
-    ExecutionCancelled,
-    ExecutionContext,
-    WorkerAccess,
-)
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.heartbeats import LeaseKeeper
@@ -38,59 +28,9 @@ from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.signals import is_caused_by_signal
 
-SHARED_S: Final = 0.001
-
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
 short, that heartbeat waits for the next multiple of this time, so that most need none."""
-
-
-class SharedTask:
-    """The task that was launched for `first`, which may run more. Create it in its first step.
-
-    Creating and scheduling a task costs more than all else that a worker does for a short handler.
-    So a task runs buffered executions one after another during its first millisecond, after which
-    other callbacks get their turn.
-
-    No handler may notice this. A task ends with its handler if that has failed, was interrupted,
-    has changed a context variable or the task's name, or has left anything that refers to the task
-    or hangs on it: a session that is scoped to the task, a timer that cancels it, a child task, a
-    done callback or an attribute.
-    """
-
-    def __init__(self, first: Lease) -> None:
-        assert first.task is not None
-        self._task: Final[asyncio.Task[None]] = first.task
-        self._until_s = 0.0
-        self._variables: Context | None = None
-        self._name: Final = self._task.get_name()
-        self._references = self._count_references()
-
-    def enter(self, lease: Lease) -> None:
-        """Make a lease that has begun the task's current execution."""
-        self._until_s = self._until_s or lease.began_s + SHARED_S
-        lease.task, lease.cancellable = self._task, True
-        CURRENT.set(lease.context)
-        self._variables = copy_context()
-
-    def is_reusable(self, lease: Lease, outcome: object, now_s: float) -> bool:
-        """Whether the task is young, and as it was before the handler of this lease ran."""
-        if now_s >= self._until_s or isinstance(outcome, BaseException):
-            return False
-        if lease.context.is_interrupted or lease.context.durable is not None:
-            return False
-        if self._task.cancelling() or self._count_references() != self._references:
-            return False
-        if self._task.get_name() != self._name:
-            return False
-        try:
-            return copy_context() == self._variables
-        except Exception:  # noqa: BLE001 (a variable has a new value that cannot be compared)
-            return False
-
-    def _count_references(self) -> tuple[int, int, int]:
-        task = self._task
-        return getrefcount(task), getweakrefcount(task), len(get_referents(task))
 
 
 class SlotEnvironment:
@@ -142,24 +82,16 @@ class Slots:
         """Handlers that have ended so far."""
         self.on_capacity: Callable[[], None] = lambda: None
         """Called when a lease has left a slot or the buffer."""
-        self.starting_tasks = 0
-        """Tasks that were launched and have not taken their first step."""
         self._route: Final = route
         self._launch: Final = launch
         self._env: Final = environment
         self._loop: Final = asyncio.get_running_loop()
         self._clock: Final = clock_of(self._loop)
-        self._variables: Final = contextvars.copy_context()
         self._awaiting_start: Final[set[Lease]] = set()
         self._aside: Final[set[Lease]] = set()
         """Running leases that have given up their slots."""
         self._rejoining: Final[dict[Lease, asyncio.Future[None]]] = {}
         """Those that wait for one again. They count as `busy`, so that no other gets it first."""
-        self._sharing = False
-        """Whether the latest handler has ended soon enough to leave its task to another."""
-        self._fill_deferred = False
-        self._ahead_of_fill: Lease | None = None
-        """The latest lease that has begun while free slots were left empty."""
 
     # --- called by the fetcher and the worker ------------------------------------------------
 
@@ -229,9 +161,6 @@ class Slots:
             lease.expire()
         if lease.context.is_interrupted:
             raise ExecutionCancelled
-        self._sharing = False
-        if self._fill_deferred:
-            self._ahead_of_fill = lease
         lease.started = True
         lease.context.worker_access = self._env.access
         lease.started_wall_ms = self._env.wall_clock_ms()
@@ -244,30 +173,11 @@ class Slots:
     def end(self, lease: Lease) -> float:
         """Record that the handler has ended, and return the time; from any thread."""
         now_s = self._clock()
-        slot_s = now_s - lease.slot_taken_s
-        if lease is self._ahead_of_fill:  # it never waited, so more slots would not have helped
-            slot_s *= 1 + min(self.concurrency - self.busy, len(self.buffer))
-        self.estimator.record(slot_s)
+        self.estimator.record(now_s - lease.slot_taken_s)
         if lease.limit_ms <= int(now_s * 1_000):  # it blocked the timer that would have said so
             lease.timed_out = True
             lease.expire()
         return now_s
-
-    def end_in_task(self, lease: Lease, outcome: Outcome, shared: SharedTask) -> Lease | None:
-        """End and report a handler. Return the lease that its task runs next, if any."""
-        now_s = self.end(lease)
-        self._sharing = now_s - lease.began_s < SHARED_S
-        successor = None
-        if self.buffer and not self.starting_tasks and shared.is_reusable(lease, outcome, now_s):
-            successor = self.take_successor(now_s, lease)
-        if successor is None:
-            self.finish(lease, outcome)
-            return None
-        self.leave(lease, outcome)
-        if needs_committed_start(successor) or not successor.runs_in_loop():
-            self.dispatch(successor)
-            return None
-        return successor
 
     def take_successor(self, now_s: float, ended: Lease | None = None) -> Lease | None:
         """Put the next lease into the slot of a handler that has ended; from any thread."""
@@ -313,17 +223,10 @@ class Slots:
             return None
 
     def _fill(self) -> None:
-        while self.busy < self.concurrency and self.buffer and not self._fill_deferred:
-            if self._sharing and self.starting_tasks:  # that task will probably run these too
-                self._fill_deferred = True
-                self._loop.call_soon(self._resume_filling, context=self._variables)
-            elif (lease := self.take_successor(self._clock())) is not None:
+        while self.busy < self.concurrency and self.buffer:
+            if (lease := self.take_successor(self._clock())) is not None:
                 self.busy += 1
                 self.dispatch(lease)
-
-    def _resume_filling(self) -> None:
-        self._fill_deferred, self._ahead_of_fill = False, None
-        self._fill()
 
     def _free(self, lease: Lease) -> None:
         self.running.pop(lease, None)

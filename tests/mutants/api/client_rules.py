@@ -41,22 +41,6 @@ RULES = (
         ["test_another_thread_repeats_the_request_of_one_that_is_interrupted"],
     ),
     Mutant(
-        "handler-inherits-a-used-task",
-        "A task to which a handler has left a reference runs no other handler.",
-        "client/worker/slots.py::SharedTask.is_reusable",
-        " or self._count_references() != self._references",
-        "",
-        ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],
-    ),
-    Mutant(
-        "handler-inherits-variables",
-        "A handler never sees the context variables that an earlier one has set.",
-        "client/worker/slots.py::SharedTask.is_reusable",
-        "copy_context() == self._variables",
-        "True",
-        ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],
-    ),
-    Mutant(
         "soft-timeout-in-protected-code",
         "A soft timeout is not raised in the worker's own code, or while logging holds a lock.",
         "client/handlers/limits/soft_timeouts.py::LimitedCall._is_in_task",
