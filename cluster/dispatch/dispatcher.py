@@ -13,17 +13,19 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
-from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.dispatch.leases.tracker import HELD, Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
+from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.expiry import may_run_on
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.operations import Succeed, WriteCheckpoints
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease", "blocks_proposer", "may_wait"]
@@ -177,6 +179,36 @@ class Dispatcher:
         """Return the settings that currently keep a queue's due executions from claims."""
         return [] if self._scheduler is None else self._scheduler.limits.reasons(queue)
 
+    def limit_waits(self, execution: Execution) -> list[Obstacle]:
+        """Return the keys of named limits that keep a scheduled execution from claims."""
+        now_ms = max(self._state.log_time_ms, self._wall_clock_ms())
+        found = self._state.limit_obstacles(execution, now_ms)
+        if found or self._scheduler is None:
+            return found
+        turn = self._scheduler.limits.gates.obstacle(execution)
+        return [] if turn is None else [turn]
+
+    def waiting_by_limit(self) -> dict[str, int]:
+        """Count the due executions and the running leases that wait for each named limit."""
+        return {} if self._scheduler is None else dict(self._scheduler.limits.gates.waiting)
+
+    def waiting_by_key(self, limit: str) -> dict[str, int]:
+        """Like `waiting_by_limit`, for the keys of one limit. Each waits for one key at a time."""
+        return {} if self._scheduler is None else self._scheduler.limits.gates.waiting_by_key(limit)
+
+    def waiting_for_limits(self, queue: str) -> int:
+        """Return how many due executions of a queue wait for a named limit."""
+        lanes = None if self._scheduler is None else self._scheduler.ready.lanes.get(queue)
+        return 0 if lanes is None else lanes.for_limits
+
+    def has_turn(self, execution: Execution, name: str, uses: Uses) -> bool:
+        """Return whether a leased execution may be granted the `ACQUIRE` checkpoint `name` now.
+
+        If not, it keeps its place in line until its lease ends. Raises NotServing.
+        """
+        limits = self._serving().limits
+        return bool(uses) and execution.state in HELD and limits.has_turn(execution, name, uses)
+
     def workers(self) -> WorkerRegistry:
         """Return the workers that this leader has heard from. Raises NotServing."""
         return self._serving().workers
@@ -192,7 +224,8 @@ class Dispatcher:
         if scheduler is None or sets is None:
             return {}
         counts = sets.by_task()
-        return {task: counts[task] for task in sorted(scheduler.workers.unserved(queue, counts))}
+        unserved, gates = sorted(scheduler.workers.unserved(queue, counts)), scheduler.limits.gates
+        return {task: counts[task] + gates.behind_offers(queue, task) for task in unserved}
 
     def lacks_worker(self, queue: str, task: str) -> bool:
         """Return whether this leader knows that no current worker takes a task of a queue."""

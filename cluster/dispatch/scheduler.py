@@ -160,8 +160,7 @@ class Scheduler(SchedulerHooks):
 
     def _unblock(self, monotonic_ms: int) -> None:
         """Make the executions ready that have waited for room, and have it now."""
-        for queue in self.ready.push(self.ready.without_room.take_unblocked(monotonic_ms)):
-            self.claims.on_work_ready(queue)
+        self.limits.push(self.ready.without_room.take_unblocked(monotonic_ms))
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
         """Yield claim operations for the entry being built, with at most `room` executions."""
@@ -261,8 +260,7 @@ class Scheduler(SchedulerHooks):
 
     def _make_ready(self, executions: Sequence[Execution]) -> None:
         self._places.update(dict.fromkeys(executions))
-        for queue in self.ready.push(executions):
-            self.claims.on_work_ready(queue)
+        self.limits.push(executions)
 
     def _withdraw(self, item: Item) -> None:
         """Remove an item from the wheel or the ready queue, if it is there."""
@@ -276,9 +274,8 @@ class Scheduler(SchedulerHooks):
             self._wheel.cancel(timer)
         else:
             assert type(item) is Execution, "timetables have timers"
-            if not self.ready.discard(item):
+            if not self.limits.discard(item):
                 return False
-            self.limits.left(item)
         del self._places[item]
         return True
 

@@ -78,8 +78,8 @@ class SchedulerHooks:
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
     """Group upcoming executions by queue: whole due times only, at most `most` executions in all.
 
-    A queue's list ends before the first due time at which an execution requires tags. The ready
-    queue then decides which claim gets it.
+    A queue's list ends before the first due time at which an execution requires tags or uses named
+    limits. The ready queue then decides which claim gets it.
     """
     queues: dict[str, list[Execution]] = {}
     decided_ms: dict[str, int] = {}
@@ -90,7 +90,9 @@ def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, 
             break
         for execution in instant:
             queue, options = execution.job.queue, execution.job.options
-            if options is not NO_OPTIONS and options.requires:
+            if (options is not NO_OPTIONS and (options.requires or options.limits)) or (
+                execution.table is not None and execution.table.places
+            ):
                 decided_ms.setdefault(queue, execution.due_ms)
             if queue not in queues:
                 queues[queue] = []

@@ -57,7 +57,7 @@ class _BoundClaim:
         self.waiter = waiter
         self.taken = taken
         self.limiter = limiter
-        """Counts the executions as bound, if their queue has settings."""
+        """Counts the executions as bound, if their queue has settings or lanes."""
 
     def done(self) -> bool:
         return self._settled
@@ -255,7 +255,7 @@ class ClaimMatcher:
             if not count:
                 continue  # earlier claims of the round took all that it could take
             if limiter is not None:
-                count = min(count, allowed)
+                count = min(count + self._limits.behind_offers(queue), allowed)
             if turns is None and 0 < request.share < count:
                 firsts = self.waiters.one_per_worker(queue, count, sets)
                 workers = len(firsts)
@@ -272,7 +272,7 @@ class ClaimMatcher:
                 left -= len(taken)
             else:
                 taken, looked = self._limits.take(
-                    limiter, min(most, left), left, offered, tasks, only_resumptions
+                    limiter, min(most, left), left, offered, tasks, only_resumptions, now_ms
                 )
                 left -= looked
             if queue in self._ready.without_room.gates:

@@ -4,28 +4,30 @@ The state machine enforces the same limits (`state.apply.queues`). Here, executi
 in flight already count as leased, so that the leader proposes nothing that would be refused.
 
 A queue without capacity is rechecked only when one of its leases ends, a claim in flight fails, its
-settings change, or its rate limit refills. Executions whose key is at its limit move to
-`key_blocked`. At its rate limit, a queue still delivers resumptions. Queues without settings have
-no state here.
+settings change, or its rate limit refills. At its rate limit, a queue still delivers resumptions.
+The `gatekeeper` decides for concurrency keys and named limits. A queue that has neither settings
+nor lanes has no state here.
 """
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import Final
 
+from timeball.cluster.dispatch.claims.gatekeeper import Gatekeeper
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
+from timeball.cluster.state.apply.admission import uses_of
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.sizes import delivery_bytes
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import ReadySets, Tasks, Timer, TimingWheel
 
@@ -139,12 +141,8 @@ class QueueLimiter:
         return 0 if counts is None else counts.leased_to_workers
 
 
-def _key_capacity(limiter: QueueLimiter | None, key: str, right: KeyRight) -> int:
-    return _UNBOUNDED if limiter is None else limiter.key_capacity(key, right)
-
-
 class QueueLimits:
-    """The limiters of all queues that have settings."""
+    """The limiters of all queues that have settings or lanes."""
 
     def __init__(
         self,
@@ -171,14 +169,51 @@ class QueueLimits:
             name: QueueLimiter(state, name) for name in state.configured
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
-        self._keys_to_check: OrderedDict[tuple[str, str], None] = OrderedDict()
-        """(queue, key) pairs whose blocked executions may be able to return."""
-        self._unreviewed: OrderedDict[str, list[str]] = OrderedDict()
-        """By queue, the keys still to check since its settings changed. The next one is last."""
+        self.gates = Gatekeeper(state, ready, self._has_key, max(now_ms(), 0))
+        self._index = state.applied_index
+        """The latest entry whose changes of named limits are known."""
 
     def limiter(self, queue: str) -> QueueLimiter | None:
-        """Return a queue's limiter, or None if it has no settings."""
+        """Return a queue's limiter, or None if it has neither settings nor lanes."""
         return self._limiters.get(queue)
+
+    def push(self, executions: Sequence[Execution]) -> None:
+        """Make due executions ready. Those that use named limits go through their lanes."""
+        now_ms, plain = 0, []
+        for execution in executions:
+            job = execution.job
+            if job.options is not NO_OPTIONS or execution.table is not None:
+                now_ms = now_ms or self._now_ms()
+                if uses := uses_of(execution, now_ms):
+                    if job.queue not in self._limiters:
+                        self._limiters[job.queue] = QueueLimiter(self._state, job.queue)
+                    self.gates.add(execution, uses, now_ms)
+                    continue
+            plain.append(execution)
+        for queue in self._ready.push(plain):
+            self._on_work_ready(queue)
+        if len(plain) < len(executions):
+            self._run(now_ms, len(executions) - len(plain))
+
+    def discard(self, execution: Execution) -> bool:
+        """Remove a due execution that no claim has taken. Return False if one has."""
+        if not self.gates.remove(execution):
+            return self._ready.discard(execution)
+        self._drop_if_unused(execution.job.queue)
+        self._wake()
+        return True
+
+    def has_turn(self, execution: Execution, name: str, uses: Uses) -> bool:
+        """Return whether a running lease may acquire now. If not, keep its place in line."""
+        now_ms = self._now_ms()
+        ticket = self.gates.ticket(execution, name, uses, now_ms)
+        self._run(now_ms)
+        return ticket.is_offered
+
+    def behind_offers(self, queue: str) -> int:
+        """Return how many more executions a claim may get than the ready queue shows."""
+        lanes = self._ready.lanes.get(queue)
+        return 0 if lanes is None else lanes.behind_offers
 
     def room(self, limiter: QueueLimiter, now_ms: int) -> int:
         """Return a queue's capacity, ignoring keys. At zero, hold it until that may change."""
@@ -200,43 +235,42 @@ class QueueLimits:
         offered: frozenset[str],
         tasks: Tasks,
         only_resumptions: bool,
+        now_ms: int,
     ) -> tuple[list[Execution], int]:
         """Take up to `limit` executions for a claim, examining at most `looks`.
 
-        Executions whose key is at its limit are blocked. Also returns how many were examined.
+        Those that a key does not allow wait in their lanes. Also returns how many were examined.
         """
-        if not limiter.limits_keys:
+        queue = limiter.queue
+        if not limiter.limits_keys and queue not in self._ready.lanes:
             executions = self._ready.take(
-                limiter.queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
+                queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
             )
             limiter.bind(executions)
             return executions, len(executions)
         taken: list[Execution] = []
         looked, free_bytes = 0, MAX_CLAIM_BYTES
         while len(taken) < limit:
-            step = min(limit - len(taken), looks - looked)
-            found = self._ready.take(
-                limiter.queue, step, offered, tasks, free_bytes, only_resumptions
-            )
+            # The next of a lane may rank above all that is ready.
+            wanted = 1 if self.behind_offers(queue) else limit - len(taken)
+            step = min(wanted, looks - looked)
+            found = self._ready.take(queue, step, offered, tasks, free_bytes, only_resumptions)
             if not found:
                 break
             looked += len(found)
             for execution in found:
-                if limiter.key_capacity(
-                    execution.job.options.concurrency_key, key_right(execution)
-                ):
+                if self.gates.admit(execution, now_ms):
                     limiter.bind((execution,))
                     taken.append(execution)
                     free_bytes -= delivery_bytes(execution)
-                else:
-                    self._ready.blocked.put(execution)
+            self._run(now_ms, len(found), queue)
         return taken, looked
 
     def ahead(
         self, limiter: QueueLimiter, executions: Sequence[Execution], now_ms: int
     ) -> list[Execution]:
         """Return the upcoming executions that the limits allow, in whole due times."""
-        if self._keys_to_check or self._unreviewed:
+        if self.gates.has_work:
             return []  # blocked executions go first
         room = limiter.room(now_ms)
         of_key: dict[str, int] = {}
@@ -250,111 +284,104 @@ class QueueLimits:
     def unbind(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
         """Free the capacity that a claim in flight had reserved."""
         limiter.unbind(executions)
+        self.gates.unbind(executions)
         if self._limiters.get(limiter.queue) is limiter:
             self._recheck(limiter, executions)
+            self._drop_if_unused(limiter.queue)
+        self._run(self._now_ms())
 
     def applied(self, touched: Iterable[Execution | Job], queues: Iterable[str]) -> None:
-        """Process the records and queue settings that a log entry changed."""
+        """Process the records, queue settings and named limits that a log entry changed."""
         for queue in queues:
             self._reconfigured(queue)
-        if not self._limiters:
-            return
+        gates, state = self.gates, self._state
+        if gates.waiting and self._index != state.applied_index:
+            self._index = state.applied_index
+            for limit, key in state.limits.changed:
+                gates.limit_changed(limit, key)
         ended: dict[QueueLimiter, list[Execution]] = {}
-        for record in touched:
-            if type(record) is Execution and (record.state not in HELD or record.is_idle):
-                limiter = self._limiters.get(record.job.queue)
-                if limiter is not None:
-                    ended.setdefault(limiter, []).append(record)
+        for record in touched if self._limiters or gates.tickets else ():
+            if type(record) is not Execution:
+                continue
+            if record in gates.tickets:
+                gates.check_tickets(record)
+            limiter = self._limiters.get(record.job.queue)
+            if limiter is not None and (record.state not in HELD or record.is_idle):
+                ended.setdefault(limiter, []).append(record)
         for limiter, executions in ended.items():
             self._recheck(limiter, executions)
-
-    def left(self, execution: Execution) -> None:
-        """Note that an execution left the ready queue unclaimed; others of its key may go."""
-        self._ready.blocked.left((execution,))
-        limiter = self._limiters.get(execution.job.queue)
-        if limiter is not None:
-            self._recheck(limiter, (execution,))
+        if gates.has_work:
+            self._run(self._now_ms())
 
     def advance(self, now_ms: int) -> bool:
         """Release queues and keys that have capacity by now. Return True if more work remains."""
         for limiter in self._refills.advance(now_ms, self._step):
             limiter.timer = None
             self._release(limiter, now_ms)
-        self._review()
-        self._unblock()
-        return bool(self._keys_to_check) or bool(self._unreviewed)
+        more = self.gates.expire(now_ms, self._step)
+        self._run(now_ms)
+        return more
 
     def next_due_ms(self) -> int | None:
         """When to call `advance` next."""
-        return self._refills.next_expiry()
+        refill_ms, gate_ms = self._refills.next_expiry(), self.gates.timers.next_expiry()
+        return gate_ms if refill_ms is None else min(refill_ms, gate_ms or refill_ms)
 
     def reasons(self, queue: str) -> list[str]:
         """Which settings of a queue keep due executions from claims."""
-        limiter = self._limiters.get(queue)
-        found = limiter.reasons(self._now_ms()) if limiter is not None else []
-        if not self._ready.unblocked_depth(queue):
-            found = []
-        if self._ready.blocked.depth(queue):
+        limiter, lanes = self._limiters.get(queue), self._ready.lanes.get(queue)
+        if limiter is None:
+            return []
+        found = limiter.reasons(self._now_ms()) if self._ready.unblocked_depth(queue) else []
+        if lanes is not None and limiter.limits_keys and (lanes.for_keys or lanes.behind_offers):
             found.append(HELD_BACK_BY[3])
         return found
 
     def close(self) -> None:
         """Discard everything at the end of the term."""
-        self._keys_to_check.clear()
-        self._unreviewed.clear()
+        self.gates.close()
         self._limiters.clear()
+
+    def _has_key(self, execution: Execution) -> bool:
+        job = execution.job
+        limiter = self._limiters.get(job.queue)
+        key = job.options.concurrency_key
+        return limiter is None or limiter.key_capacity(key, key_right(execution)) > 0
+
+    def _run(self, now_ms: int, more_steps: int = 0, matching: str = "") -> None:
+        """Move lanes for a bounded time. A claim is already taking from the queue `matching`."""
+        if not self.gates.has_work:
+            return
+        for queue in self.gates.run(now_ms, self._step + more_steps):
+            if queue != matching:
+                self._on_work_ready(queue)
+        if self.gates.has_work:
+            self._wake()
+        elif (due_ms := self.gates.timers.next_expiry()) is not None:
+            self._earlier(due_ms)
 
     def _recheck(self, limiter: QueueLimiter, executions: Iterable[Execution]) -> None:
         """Recheck a queue after these executions stopped being leased or bound."""
-        queue = limiter.queue
-        if self._ready.blocked.depth(queue):
+        lanes = self._ready.lanes.get(limiter.queue)
+        if lanes is not None and lanes.for_keys:
             for execution in executions:
-                key = execution.job.options.concurrency_key
-                if key:
-                    self._keys_to_check[queue, key] = None
-            self._unblock()
+                self.gates.key_changed(limiter.queue, execution.job.options.concurrency_key)
         if limiter.held:
             self._release(limiter, self._now_ms())
 
-    def _unblock(self) -> None:
-        """Return blocked executions to the ready queue as capacity allows, one step at a time."""
-        left = self._step
-        while self._keys_to_check and left > 0:
-            (queue, key), _ = self._keys_to_check.popitem(last=False)
-            limiter = self._limiters.get(queue)
-            room_for = partial(_key_capacity, limiter, key)
-            back = self._ready.blocked.take(queue, key, room_for, left)
-            left -= 1 + len(back)
-            if left <= 0:
-                self._keys_to_check[queue, key] = None  # the key may have more executions
-            for name in self._ready.push(back):
-                self._on_work_ready(name)
-        if self._keys_to_check:
-            self._wake()
-
     def _reconfigured(self, queue: str) -> None:
         limiter = self._limiters.get(queue)
-        if queue not in self._state.configured:
-            limiter = self._limiters.pop(queue, None)
-        elif limiter is None:
+        if limiter is None:
             limiter = self._limiters[queue] = QueueLimiter(self._state, queue)
-        if keys := self._ready.blocked.keys_of(queue):
-            self._unreviewed[queue] = keys[::-1]
-            self._review()
-            self._unblock()
-        if limiter is not None:
-            self._release(limiter, self._now_ms())
+        self.gates.key_changed(queue, None)
+        self._release(limiter, self._now_ms())
+        self._drop_if_unused(queue)
 
-    def _review(self) -> None:
-        """Check a bounded number of keys of the queues whose settings changed."""
-        while self._unreviewed and len(self._keys_to_check) < self._step:
-            queue = next(iter(self._unreviewed))
-            keys = self._unreviewed[queue]
-            self._keys_to_check[queue, keys.pop()] = None
-            if not keys:
-                del self._unreviewed[queue]
-        if self._unreviewed:
-            self._wake()
+    def _drop_if_unused(self, queue: str) -> None:
+        limiter = self._limiters.get(queue)
+        is_needed = queue in self._state.configured or queue in self._ready.lanes
+        if limiter is not None and not (is_needed or limiter.bound or limiter.held):
+            del self._limiters[queue]
 
     def _hold(self, limiter: QueueLimiter, now_ms: int) -> None:
         """Mark a queue as having no capacity, and set a timer if its rate limit will refill."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
+from timeball.cluster.dispatch.claims.lanes import Needs, QueueLanes
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
@@ -35,18 +35,22 @@ class ReadyWork:
 
     def __init__(self, partitions: int, without_room: RoomBlocked) -> None:
         self.without_room = without_room
-        self._partitions = partitions
+        self.partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
         self._resumptions: dict[str, ReadySets[Execution]] = {}
         """The resumptions of `_queues` once more, for claims on a queue at its rate limit."""
         self._with_large: set[str] = set()
         """The queues that have had a table or a large payload since they were last empty."""
-        self.blocked = KeyBlockedSet()
-        """Due executions whose concurrency key is at its limit."""
+        self.lanes: dict[str, QueueLanes] = {}
+        """The queues that have due executions in lanes. The `Gatekeeper` pushes only the heads."""
+
+    def needs(self, execution: Execution) -> Needs:
+        """Return what an execution needs of a claim."""
+        return execution.job.options.requires, execution.job.options.task
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
         """Add due executions that are not ready yet, and return the names of their queues."""
-        partitions = self._partitions
+        partitions = self.partitions
         plain: dict[str, ReadyQueue[Execution]] = {}
         demanding: dict[str, None] = {}
         latest_key, latest_partition = "", 0
@@ -65,6 +69,8 @@ class ReadyWork:
                 self._with_large.add(name)
             if not key and job.options is not NO_OPTIONS:
                 key = job.options.concurrency_key  # so that the jobs of one key keep their order
+                for use in () if key else job.options.limits:
+                    key = key or use.key
             if not key:
                 # The occurrences of a timetable keep their order.
                 number = execution.nominal_ms if one_shot else 0
@@ -85,8 +91,6 @@ class ReadyWork:
 
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
-        if self.blocked.discard(execution):
-            return True
         if self.without_room.gates and self.without_room.discard(execution):
             return True
         job = execution.job
@@ -124,7 +128,6 @@ class ReadyWork:
                 break
             for execution in found:
                 max_bytes -= delivery_bytes(execution)
-        self.blocked.left(taken)  # regardless of the current limit on their keys
         everything = self._queues[queue]
         _discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
         self._drop_if_idle(queue, everything)
@@ -138,7 +141,7 @@ class ReadyWork:
         """Drop everything now, because the garbage collector rarely visits old reference cycles."""
         self._queues.clear()
         self._resumptions.clear()
-        self.blocked = KeyBlockedSet()
+        self.lanes.clear()
         self.without_room.gates.clear()
 
     def has(self, queue: str, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> bool:
@@ -148,11 +151,17 @@ class ReadyWork:
 
     def depth(self, queue: str) -> int:
         """Due executions that wait for a claim."""
-        blocked = self.blocked.depth(queue) + self.without_room.depth(queue)
-        return self.unblocked_depth(queue) + blocked
+        return (
+            self.unblocked_depth(queue) + self.held_in_lanes(queue) + self.without_room.depth(queue)
+        )
+
+    def held_in_lanes(self, queue: str) -> int:
+        """Return the number of due executions that wait for a limit, or behind a lane's head."""
+        lanes = self.lanes.get(queue)
+        return 0 if lanes is None else lanes.total - lanes.offered
 
     def unblocked_depth(self, queue: str) -> int:
-        """Return the number of due executions that are not blocked on a concurrency key."""
+        """Return the number of due executions that a claim can take at once."""
         ready = self._queues.get(queue)
         return 0 if ready is None else len(ready)
 
@@ -162,7 +171,7 @@ class ReadyWork:
         first_ms = None if ready is None else ready.oldest_due_ms()
         times = [
             first_ms,
-            self.blocked.oldest_due_ms(queue),
+            self.lanes[queue].oldest_due_ms() if queue in self.lanes else None,
             self.without_room.oldest_due_ms(queue),
         ]
         known = [time_ms for time_ms in times if time_ms is not None]
@@ -171,7 +180,7 @@ class ReadyWork:
     def _queue_named(self, name: str) -> ReadySets[Execution]:
         queue = self._queues.get(name)
         if queue is None:
-            queue = self._queues[name] = ReadySets(self._partitions)
+            queue = self._queues[name] = ReadySets(self.partitions)
         return queue
 
     def _drop_if_idle(self, name: str, ready: ReadySets[Execution]) -> None:

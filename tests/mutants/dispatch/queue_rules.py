@@ -3,9 +3,8 @@
 from mutants.mutant import Mutant
 
 QUEUE_LIMITS = "cluster/dispatch/claims/queue_limits.py"
-KEY_BLOCKED = "cluster/dispatch/claims/key_blocked.py"
+GATES = "cluster/dispatch/claims/gatekeeper.py::Gatekeeper"
 CLAIMS = "cluster/dispatch/claims/matcher.py"
-SCHEDULER = "cluster/dispatch/scheduler.py"
 LEASES = "cluster/state/apply/leases.py"
 QUEUES = "cluster/state/apply/queues.py"
 RESTORE = "cluster/state/snapshot/job_loader.py"
@@ -238,12 +237,9 @@ DISPATCH = (
         "new-settings-wake-no-claim",
         "New settings apply at once to waiting claims.",
         f"{QUEUE_LIMITS}::QueueLimits._reconfigured",
-        "if limiter is not None:",
-        "if False:",
-        [
-            "test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed",
-            "test_removing_concurrency_limits_releases_all_blocked_jobs",
-        ],
+        "self._release(limiter, self._now_ms())",
+        "pass",
+        ["test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed"],
     ),
     Mutant(
         "refused-claims-free-nothing",
@@ -272,33 +268,25 @@ DISPATCH = (
     Mutant(
         "withdrawn-execution-keeps-its-key-slot",
         "When an unblocked execution is withdrawn, the next of its key is unblocked.",
-        f"{SCHEDULER}::Scheduler._remove",
-        "self.limits.left(item)",
+        f"{GATES}._restart",
+        "self._to_move.append(lane)",
         "pass",
         ["test_cancelling_an_unblocked_job_unblocks_the_next_of_its_key"],
     ),
     Mutant(
         "one-tag-set-takes-all-key-slots",
         "Executions of one key that require different tags do not wait for each other.",
-        f"{KEY_BLOCKED}::KeyBlockedSet.take",
-        "room - lane.back",
-        "room - len(taken)",
+        f"{GATES}.add",
+        "kind = (job.queue, needs,",
+        "kind = (job.queue, needs[1],",
         ["test_job_that_requires_other_tags_does_not_hold_up_its_concurrency_key"],
-    ),
-    Mutant(
-        "claimed-execution-keeps-its-key-slot",
-        "An unblocked execution frees its slot when it is claimed, even if the limit has changed.",
-        "cluster/dispatch/claims/ready.py::ReadyWork.take",
-        "self.blocked.left(taken)",
-        "pass",
-        ["test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit"],
     ),
     Mutant(
         "blocked-execution-ignores-a-cancel",
         "An execution that is cancelled while blocked on its key is not delivered.",
-        f"{KEY_BLOCKED}::KeyBlockedSet.discard",
-        "        self._remove_entry(lane, execution)\n",
-        "",
+        f"{GATES}.remove",
+        "self._remove(entry)",
+        "pass",
         ["test_job_cancelled_while_blocked_on_its_key_is_not_delivered"],
     ),
     Mutant(
@@ -313,8 +301,8 @@ DISPATCH = (
         "blocked-scan-is-unbounded",
         "Binding claims scans a bounded number of executions per entry.",
         f"{QUEUE_LIMITS}::QueueLimits.take",
-        "min(limit - len(taken), looks - looked)",
-        "limit - len(taken)",
+        "min(wanted, looks - looked)",
+        "wanted",
         ["test_each_entry_scans_a_bounded_number_of_key_blocked_jobs"],
     ),
 )

@@ -58,9 +58,9 @@ RULES = (
     Mutant(
         "task-holds-a-concurrency-key",
         "An execution that no worker can run does not block the others of its key.",
-        f"{CLAIMS}/key_blocked.py::KeyBlockedSet.put",
-        "job.options.task,",
-        '"",',
+        f"{CLAIMS}/gatekeeper.py::Gatekeeper.add",
+        "kind = (job.queue, needs,",
+        "kind = (job.queue, needs[0],",
         ["test_an_unknown_task_does_not_hold_a_concurrency_key"],
     ),
     Mutant(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 
 import pytest
@@ -232,10 +233,10 @@ async def test_job_that_requires_other_tags_does_not_hold_up_its_concurrency_key
     (lease,) = await world.claim(n=1)
     assert hold_of(lease) == first
     assert await world.claim(n=9, offered=["gpu"]) == []
-    blocked = world.dispatcher._scheduler.ready.blocked
-    assert blocked.depth("q") == 2
+    ready = world.dispatcher._scheduler.ready
+    assert ready.held_in_lanes("q") == 2
     await world.succeed(lease)
-    assert blocked.depth("q") == 0, "one of each tag set is unblocked"
+    assert ready.held_in_lanes("q") == 0, "one of each tag set is unblocked"
     assert [hold_of(one) for one in await world.claim(n=9)] == [plain]
 
 
@@ -276,37 +277,24 @@ async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world):
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", partition_key="p", options=Options("a"))] * 400)
     other = await keyed(world, "b")
-    blocked, depths = world.dispatcher._scheduler.ready.blocked, []
-    put = blocked.put
-    met = []
-    asked = flushes(world)
-
-    def counting(execution):
-        met.append(len(asked))
-        put(execution)
-
-    blocked.put = counting
+    ready, depths = world.dispatcher._scheduler.ready, [0]
+    world.commit.add_source(lambda *_: depths.append(ready.held_in_lanes("q")) or ())
     tasks = [world.start_claim() for _ in range(2)]
     await world.settle()
-    assert all(task.done() for task in tasks)
     assert other in [hold_of(task.result()[0]) for task in tasks]
-    assert max(met.count(turn) for turn in met) <= 50
-    assert depths == []
-
-
-async def test_removing_the_key_limit_unblocks_jobs_in_bounded_steps(world):
-    await world.lead(2, step=20)
-    await configure(world, max_concurrency_per_key=1)
-    await world.create(*[NewJob("q", b"\xc0", options=Options("a"))] * 90)
-    await world.claim(n=99)
-    blocked = world.dispatcher._scheduler.ready.blocked
-    assert blocked.depth("q") == 89
-    verdict = world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=0)))
-    while not verdict.done():
-        world.timers.run_one()
-    assert blocked.depth("q") == 69
+    tasks = [world.start_claim()]
     await world.settle()
-    assert blocked.depth("q") == 0
+    assert depths[-1] == 399
+    assert max(after - before for before, after in itertools.pairwise(depths)) <= 50
+
+
+async def test_removing_the_key_limit_lets_one_claim_take_all_blocked_jobs_in_order(world):
+    await configure(world, max_concurrency_per_key=1)
+    holds = await world.create(*[NewJob("q", b"\xc0", options=Options("a"))] * 90)
+    await world.claim(n=99)
+    await configure(world, max_concurrency_per_key=0)
+    assert world.dispatcher.held_back_by("q") == []
+    assert [hold_of(one) for one in await world.claim(n=99)] == holds[1:]
 
 
 # Rates

@@ -1,0 +1,495 @@
+"""Lets executions through to claims as their named limits and concurrency keys allow (0047).
+
+A lane whose head does not fit waits at the gate that stops it, and costs nothing until that gate
+changes. Shares that are bound to claims in flight count as taken, so no claim is refused.
+
+At a named limit the lanes go strictly by rank, so cheap jobs cannot pass a costly one for ever. The
+lane whose turn has come gets a *promise*: its share is kept until a claim takes its head. A promise
+lapses, because the worker may be gone, and lasts twice as long the next time. A lane that has been
+sent back and forth between gates also gets promises from the more specific ones while it waits.
+
+A concurrency key has no order of its own and makes no promises: the ready queue decides.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
+from heapq import heappush
+from typing import Final
+
+from timeball.cluster.dispatch.claims.lanes import Entry, Gate, Lane, Needs, QueueLanes
+from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.leases.tracker import HELD
+from timeball.cluster.state.apply.admission import uses_of
+from timeball.cluster.state.apply.queues import is_resumption
+from timeball.cluster.state.indexes import named_limits
+from timeball.cluster.state.indexes.key_holders import key_right
+from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.counts import add_count
+from timeball.cluster.state.model.records import Execution, definition_of
+from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
+from timeball.cluster.state.schema.named_limits import LimitUse, Uses
+from timeball.wheel import TimingWheel, partition_of
+
+EARLIER_JOBS: Final = "earlier_jobs"
+"""The reason for a wait whose share fits, but is kept for others."""
+PROMISE_MS: Final = 1_000
+_MAX_DOUBLINGS: Final = 12
+_MOVES_BEFORE_PROMISES: Final = 2
+_PASSING: Final = (named_limits.MAX_CONCURRENCY, named_limits.RATE_LIMIT, EARLIER_JOBS)
+"""The reasons that end without an operator or a hold, as others finish or time passes."""
+_NO_GATES: Final[dict[str, Gate]] = {}
+
+
+class Gatekeeper:
+    """The lanes and gates of one leader term. Changes take effect in `run`."""
+
+    def __init__(
+        self,
+        state: StateMachine,
+        ready: ReadyWork,
+        has_key: Callable[[Execution], bool],
+        now_ms: int,
+    ) -> None:
+        """`has_key` returns whether an execution's concurrency key allows it now."""
+        self._state = state
+        self._ready = ready
+        self._has_key = has_key
+        self._queues = ready.lanes
+        self._named: dict[str, dict[str, Gate]] = {}
+        self._keyed: dict[str, dict[str, Gate]] = {}
+        """The gates by key: for each named limit, and for each queue."""
+        self._lanes: dict[object, Lane] = {}
+        self.entries: dict[Execution, Entry] = {}
+        self.tickets: dict[Execution, dict[str, Entry]] = {}
+        """By the name of the checkpoint."""
+        self._bound: dict[Execution, list[tuple[Gate, int]]] = {}
+        self.waiting: dict[str, int] = {}
+        """By named limit, the executions of the lanes that wait at its gates."""
+        self.timers: TimingWheel[Gate | Lane | Entry] = TimingWheel(now_ms)
+        self._to_move: deque[Lane] = deque()
+        self._to_review: OrderedDict[Gate, None] = OrderedDict()
+        self._sweeps: deque[list[Gate]] = deque()
+        """More gates to review, after a change of a whole limit or queue."""
+        self._offers: dict[Execution, None] = {}
+        """The heads that `run` is about to add to the ready queues."""
+        self._count = 0
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `run` has anything to do."""
+        return bool(self._to_move) or bool(self._to_review) or bool(self._sweeps)
+
+    # Executions.
+
+    def add(self, execution: Execution, uses: Uses, now_ms: int, by_cost: bool = False) -> None:
+        """Put a due execution in its lane; with `by_cost`, in one that has only the same costs."""
+        job, table = execution.job, execution.table
+        needs, key = self._ready.needs(execution), job.options.concurrency_key
+        partition = -1
+        if uses and job.partition_key:  # so that partitions still take turns in the ready queue
+            partition = partition_of(job.partition_key, self._ready.partitions)
+        places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
+        resumes = is_resumption(execution)
+        is_urgent = resumes and not max([use.cost for use in uses], default=0)
+        kind = (job.queue, needs, key, key_right(execution), resumes, is_urgent, partition, places)
+        lane = self._lanes.get(kind)
+        if lane is None:
+            queue = self._queues.get(job.queue)
+            if queue is None:
+                queue = self._queues[job.queue] = QueueLanes(job.queue)
+            lane = self._lanes[kind] = self._new_lane(kind, needs, queue, uses, key)
+            lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
+        order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
+        entry = self.entries[execution] = Entry(execution, lane, order, uses)
+        if table is not None and table.awaited_acquire(now_ms) is not None:
+            deadline_ms = table.due_ms_of(table.waiting_for)
+            if deadline_ms < FOREVER_MS:
+                entry.deadline = self.timers.insert(deadline_ms, entry)
+        if lane.head is None:
+            self._to_move.append(lane)
+        elif order < lane.head.order:
+            self._restart(lane)
+        lane.add(entry)
+        assert lane.queue is not None
+        lane.queue.add(execution.due_ms)
+        self._count_waiting(lane, 1)
+
+    def remove(self, execution: Execution) -> bool:
+        """Take an execution out of its lane and the ready queue. Return False if it has no lane."""
+        entry = self.entries.pop(execution, None)
+        if entry is not None:
+            self._remove(entry)
+        return entry is not None
+
+    def admit(self, execution: Execution, now_ms: int) -> bool:
+        """Bind an execution that a claim has taken from the ready queue, or make it wait."""
+        entry = self.entries.get(execution)
+        if entry is None:
+            job = execution.job
+            has_lanes = job.options.concurrency_key in self._keyed.get(job.queue, _NO_GATES)
+            if not has_lanes and self._has_key(execution):
+                return True
+            self.add(execution, (), now_ms)
+            return False
+        lane, queue = entry.lane, entry.lane.queue
+        assert queue is not None
+        if not lane.is_offered:
+            return False  # an earlier one that the claim took has become the lane's head
+        lane.is_offered = False
+        queue.offered -= 1
+        queue.claimed.add(lane.needs)
+        if not self._passes(lane, None, now_ms):
+            return False
+        if entry.uses:
+            self._bound[execution] = _reserve(lane.gates, entry.uses)
+        lane.home.turn = self._next_number()
+        lane.moves = lane.lapses = 0
+        self.remove(execution)
+        return True
+
+    def unbind(self, executions: Iterable[Execution]) -> None:
+        """Stop counting executions as bound. The state counts those that it leased."""
+        for execution in executions if self._bound else ():
+            if (shares := self._bound.pop(execution, None)) is not None:
+                self._free(shares)
+
+    def obstacle(self, execution: Execution) -> Obstacle | None:
+        """Return the key at which an execution's lane waits, as if it only waited for its turn."""
+        entry = self.entries.get(execution)
+        gate = None if entry is None else entry.lane.gate
+        return Obstacle(gate.name, gate.key, EARLIER_JOBS) if gate and gate.is_named else None
+
+    def waiting_by_key(self, limit: str) -> dict[str, int]:
+        """Count the executions that wait at each key of a limit."""
+        gates = self._named.get(limit, _NO_GATES)
+        return {key: gate.waiting for key, gate in gates.items() if gate.waiting}
+
+    def behind_offers(self, queue: str, task: str) -> int:
+        """Count the executions of a task whose lanes wait only for a claim, without the heads."""
+        totals = self._queues.get(queue)
+        lanes = [] if totals is None else [x for x in self._lanes.values() if x.queue is totals]
+        return sum([lane.size - 1 for lane in lanes if lane.is_offered and lane.needs[1] == task])
+
+    # Running leases that wait for an `ACQUIRE`.
+
+    def ticket(self, execution: Execution, name: str, uses: Uses, now_ms: int) -> Lane:
+        """Return the lane that keeps a lease's place in line. It is offered in its turn."""
+        tickets = self.tickets.setdefault(execution, {})
+        if name not in tickets:
+            lane, limits = self._new_lane(name, ((), ""), None, uses, ""), self._state.limits
+            lane.is_urgent = any(limits.has_place(execution, use.limit, use.key) for use in uses)
+            order = (-definition_of(execution).priority, now_ms, execution.sequence)
+            tickets[name] = Entry(execution, lane, order, uses)
+            lane.add(tickets[name])
+            self._to_move.append(lane)
+        return tickets[name].lane
+
+    def check_tickets(self, execution: Execution) -> None:
+        """Remove the tickets of a lease that has ended, or whose `ACQUIRE` is granted."""
+        table = execution.table
+        for name, entry in list(self.tickets[execution].items()):
+            known = None if table is None else table.checkpoints.get(name)
+            if known is not None and known.status is not CheckpointStatus.PENDING:
+                entry.lane.home.turn = self._next_number()
+                self._remove(entry)
+            elif execution.state not in HELD:
+                self._remove(entry)
+
+    # Changes of the limits.
+
+    def limit_changed(self, limit: str, key: str | None) -> None:
+        """Note that a key, or with None the whole of a named limit, may allow more."""
+        self._changed(self._named.get(limit), key)
+
+    def key_changed(self, queue: str, key: str | None) -> None:
+        """Note that a concurrency key, or with None each one of a queue, may allow more."""
+        self._changed(self._keyed.get(queue), key)
+
+    def _changed(self, gates: dict[str, Gate] | None, key: str | None) -> None:
+        if gates is not None and key is None:
+            self._sweeps.append(list(gates.values())[::-1])
+        elif gates is not None and key is not None and key in gates and gates[key].waiting:
+            self._to_review[gates[key]] = None
+
+    def expire(self, now_ms: int, steps: int) -> bool:
+        """Handle the timers that are due. Return True if more may be."""
+        fired = self.timers.advance(now_ms, steps)
+        for item in fired:
+            if isinstance(item, Gate):
+                item.timer = None
+                self._to_review[item] = None
+            elif isinstance(item, Lane):
+                self._lapse(item)
+            elif self.remove(item.execution):
+                self.add(item.execution, uses_of(item.execution, now_ms), now_ms)
+        return len(fired) >= steps
+
+    def _lapse(self, lane: Lane) -> None:
+        self._withdraw_promise(lane)
+        lane.lapses += 1
+        if lane.is_offered and lane.queue is not None:
+            lane.queue.claimed.discard(lane.needs)
+        elif lane.is_offered and lane.head is not None:
+            self._remove(lane.head)
+
+    # Moving lanes.
+
+    def run(self, now_ms: int, steps: int) -> Iterable[str]:
+        """Move at most `steps` lanes on. Return the queues that have new ready work."""
+        for _ in range(steps):
+            if self._to_move:
+                lane = self._to_move.popleft()
+                if lane.head is not None and lane.gate is None and not lane.is_offered:
+                    self._move(lane, None, now_ms)
+            elif self._to_review:
+                gate, _none = self._to_review.popitem(last=False)
+                if self._review(gate, now_ms):
+                    self._to_review[gate] = None
+            elif self._sweeps:
+                self._to_review[self._sweeps[0].pop()] = None
+                if not self._sweeps[0]:
+                    self._sweeps.popleft()
+            else:
+                break
+        offers, self._offers = self._offers, {}
+        return self._ready.push(offers) if offers else ()
+
+    def _review(self, gate: Gate, now_ms: int) -> bool:
+        """Let the next lane leave a gate, and return True. If none can, set the gate's timer."""
+        if gate.timer is not None:
+            self.timers.cancel(gate.timer)
+            gate.timer = None
+        if gate.aside and (not gate.is_named or self._max_cost(gate) != gate.aside_above):
+            for aside in list(gate.aside):
+                self._restart(aside)
+        lane = gate.first()
+        if lane is None:
+            return False
+        obstacle = self._obstacle(lane, gate, lane.use_of(gate), now_ms)
+        if obstacle is not None and obstacle.reason != named_limits.COST_TOO_HIGH:
+            if obstacle.until_ms:
+                gate.timer = self.timers.insert(obstacle.until_ms, gate)
+            return False
+        self._leave_gate(lane)
+        self._move(lane, gate, now_ms)
+        return True
+
+    def _move(self, lane: Lane, left: Gate | None, now_ms: int) -> None:
+        """Offer a lane's head, or make the lane wait. It has just had its turn at `left`."""
+        if not self._passes(lane, left, now_ms):
+            return
+        assert lane.head is not None
+        lane.is_offered = True
+        if lane.queue is None or (left is not None and _is_expected(lane)):
+            self._promise(lane, lane.gates, lane.head.uses, now_ms)
+        if lane.queue is not None:
+            lane.queue.offered += 1
+            self._offers[lane.head.execution] = None
+
+    def _passes(self, lane: Lane, left: Gate | None, now_ms: int) -> bool:
+        """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
+        head = lane.head
+        assert head is not None
+        had_turn = [gate for gate, _ in lane.promised]
+        self._withdraw_promise(lane)
+        if lane.key_gate is not None and not self._has_key(head.execution):
+            self._wait(lane, lane.key_gate, aside=True)
+            return False
+        closed: Gate | None = None
+        is_passing, open_gates = True, []
+        for place, gate in enumerate(lane.gates):
+            obstacle = self._obstacle(lane, gate, head.uses[place], now_ms)
+            reason = "" if obstacle is None else obstacle.reason
+            if reason == named_limits.COST_TOO_HIGH:
+                self._put_aside(lane, head, gate, now_ms)
+                return False
+            if not reason and gate.line and gate is not left and gate not in had_turn:
+                first = gate.first()
+                reason = EARLIER_JOBS if first is not None and first.rank() < lane.rank() else ""
+            if not reason:
+                open_gates.append(gate)
+                continue
+            is_passing = is_passing and reason in _PASSING
+            if closed is None or gate.lanes < closed.lanes:
+                closed = gate
+        if closed is None:
+            return True
+        lane.moves += int(left is not None)
+        if lane.moves >= _MOVES_BEFORE_PROMISES and is_passing and _is_expected(lane):
+            kept = [gate for gate in open_gates if gate.lanes <= closed.lanes]
+            self._promise(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)
+        self._wait(lane, closed, aside=False)
+        return False
+
+    def _obstacle(self, lane: Lane, gate: Gate, use: LimitUse, now_ms: int) -> Obstacle | None:
+        """A lane for which no worker is expected must not make others wait for its whole cost."""
+        limits, places, cost = self._state.limits, gate.places, gate.cost
+        if lane.queue is None and lane.head is not None:
+            places -= int(limits.has_place(lane.head.execution, use.limit, use.key))
+        obstacle = limits.obstacle(use, now_ms, places, cost)
+        if obstacle is None or obstacle.reason != named_limits.RATE_LIMIT or _is_expected(lane):
+            return obstacle
+        return limits.obstacle(LimitUse(use.limit, use.key), now_ms, places, cost)
+
+    def _put_aside(self, lane: Lane, head: Entry, gate: Gate, now_ms: int) -> None:
+        """Let a head whose cost can never fit wait where it holds up no other execution."""
+        if lane.queue is None or lane.has_one_cost:
+            gate.aside_above = self._max_cost(gate)
+            self._wait(lane, gate, aside=True)
+        else:
+            self.remove(head.execution)
+            self.add(head.execution, head.uses, now_ms, by_cost=True)
+
+    def _max_cost(self, gate: Gate) -> int:
+        allowance = self._state.limits.allowance(gate.name, gate.key)
+        return 0 if allowance is None else allowance.max_cost
+
+    def _wait(self, lane: Lane, gate: Gate, *, aside: bool) -> None:
+        lane.gate, lane.stay = gate, self._next_number()
+        self._count_waiting(lane, lane.size)
+        if aside:
+            gate.aside = gate.aside or {}
+            gate.aside[lane] = None
+        else:
+            heappush(gate.line, (lane.rank(), lane.stay, lane))
+            if gate.first() is lane:
+                self._to_review[gate] = None  # for its timer
+
+    def _leave_gate(self, lane: Lane) -> None:
+        if (gate := lane.gate) is not None:
+            self._count_waiting(lane, -lane.size)
+            lane.gate, lane.stay = None, 0
+            gate.forget(lane)
+
+    def _restart(self, lane: Lane) -> None:
+        """Take a lane from wherever it is, and have it moved again."""
+        if lane.gate is not None and lane.gate.line:
+            self._to_review[lane.gate] = None
+        self._leave_gate(lane)
+        self._withdraw_promise(lane)
+        if lane.is_offered and lane.queue is not None and lane.head is not None:
+            lane.queue.offered -= 1
+            self._offers.pop(lane.head.execution, None)
+            self._ready.discard(lane.head.execution)
+        lane.is_offered = False
+        self._to_move.append(lane)
+
+    def _count_waiting(self, lane: Lane, count: int) -> None:
+        gate, queue = lane.gate, lane.queue
+        if gate is None or not count:
+            return
+        gate.waiting += count
+        if gate.is_named:
+            add_count(self.waiting, gate.name, count)
+        if queue is not None and gate.is_named:
+            queue.for_limits += count
+        elif queue is not None:
+            queue.for_keys += count
+
+    # Promises.
+
+    def _promise(
+        self, lane: Lane, gates: list[Gate], uses: Sequence[LimitUse], now_ms: int
+    ) -> None:
+        if gates:
+            lane.promised = _reserve(gates, uses)
+            lasts_ms = PROMISE_MS << min(lane.lapses, _MAX_DOUBLINGS)
+            lane.lapse = self.timers.insert(now_ms + lasts_ms, lane)
+
+    def _withdraw_promise(self, lane: Lane) -> None:
+        if lane.lapse is not None:
+            self.timers.cancel(lane.lapse)
+            shares, lane.promised, lane.lapse = lane.promised, [], None
+            self._free(shares)
+
+    def _free(self, shares: list[tuple[Gate, int]]) -> None:
+        for gate, cost in shares:
+            gate.places -= 1
+            gate.cost -= cost
+            if gate.waiting:
+                self._to_review[gate] = None
+            self._drop_if_unused(gate)
+
+    # Creating and deleting lanes and gates.
+
+    def _new_lane(
+        self, kind: object, needs: Needs, queue: QueueLanes | None, uses: Uses, key: str
+    ) -> Lane:
+        gates = [self._gate(use.limit, use.key, True) for use in uses]
+        key_gate = self._gate(queue.name, key, False) if key and queue is not None else None
+        home = key_gate or gates[0]
+        for gate in gates:
+            if (gate.lanes, not gate.key) < (home.lanes, not home.key):
+                home = gate
+        lane = Lane(kind, needs, queue, gates, home)
+        lane.key_gate = key_gate
+        return lane
+
+    def _gate(self, name: str, key: str, is_named: bool) -> Gate:
+        gates = (self._named if is_named else self._keyed).setdefault(name, {})
+        gate = gates.get(key)
+        if gate is None:
+            gate = gates[key] = Gate(name, key, is_named, self._next_number())
+        gate.lanes += 1
+        return gate
+
+    def _remove(self, entry: Entry) -> None:
+        lane, queue = entry.lane, entry.lane.queue
+        if entry.deadline is not None:
+            self.timers.cancel(entry.deadline)
+        if entry is lane.head:
+            self._restart(lane)
+        lane.remove(entry)
+        self._count_waiting(lane, -1)
+        if queue is None:
+            tickets = self.tickets[entry.execution]
+            del tickets[str(lane.kind)]
+            if not tickets:
+                del self.tickets[entry.execution]
+        else:
+            queue.remove(entry.order[1])
+            if not queue.total:
+                del self._queues[queue.name]
+            if lane.size:
+                return
+            del self._lanes[lane.kind]
+        for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
+            gate.lanes -= 1
+            self._drop_if_unused(gate)
+
+    def _drop_if_unused(self, gate: Gate) -> None:
+        if gate.lanes or gate.places:
+            return
+        by_name = self._named if gate.is_named else self._keyed
+        del by_name[gate.name][gate.key]
+        if not by_name[gate.name]:
+            del by_name[gate.name]
+
+    def _next_number(self) -> int:
+        self._count += 1
+        return self._count
+
+    def close(self) -> None:
+        """Break the reference cycles now, because the garbage collector rarely visits old ones."""
+        for lane in self._lanes.values():
+            lane.clear()
+        self._lanes.clear()
+        self.entries.clear()
+
+
+def _is_expected(lane: Lane) -> bool:
+    """Whether a worker will probably take the lane's head as soon as it is offered."""
+    return lane.queue is None or lane.needs in lane.queue.claimed
+
+
+def _reserve(gates: list[Gate], uses: Sequence[LimitUse]) -> list[tuple[Gate, int]]:
+    shares = [(gate, uses[place].cost) for place, gate in enumerate(gates)]
+    for gate, cost in shares:
+        gate.places += 1
+        gate.cost += cost
+    return shares

@@ -1,0 +1,244 @@
+"""Due executions that use limits, in lanes, and the gates at which lanes wait.
+
+A *gate* is one key of a named limit, or one concurrency key of a queue. A *lane* has the executions
+that pass the same gates and need the same of a worker, by priority and then by due time. Only its
+head can be in the ready queue, so the work for a key does not depend on how many jobs wait for it.
+`gatekeeper` moves the lanes.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush, heapreplace
+from typing import Final, TypeAlias
+
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.named_limits import LimitUse, Uses
+from timeball.wheel import Timer
+
+Needs: TypeAlias = tuple[tuple[str, ...], str]
+"""The tags that a claim must offer, and the task that it must have."""
+Order: TypeAlias = tuple[int, int, int]
+"""The negated priority, the due time and the sequence number. Lower goes first."""
+Rank: TypeAlias = tuple[int, int, int, int, int]
+"""The order of a lane at a gate; see `Lane.rank`."""
+_STALE_ALLOWED: Final = 64
+
+
+class Entry:
+    """One execution in a lane."""
+
+    __slots__ = ("deadline", "execution", "lane", "number", "order", "uses")
+
+    def __init__(self, execution: Execution, lane: Lane, order: Order, uses: Uses) -> None:
+        self.execution = execution
+        self.lane = lane
+        self.number = 0
+        """Unique within its lane."""
+        self.order = order
+        self.uses = uses
+        """One for each of the lane's `gates`."""
+        self.deadline: Timer | None = None
+        """Fires when the execution stops waiting for an `ACQUIRE`, and so has other uses."""
+
+
+class Gate:
+    """One key, with the lanes that wait for it and the shares that the state does not count yet."""
+
+    __slots__ = (
+        *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
+        *("stale", "timer", "turn", "waiting"),
+    )
+
+    def __init__(self, name: str, key: str, is_named: bool, turn: int) -> None:
+        self.name = name
+        """That of the limit if `is_named`, or else that of the queue."""
+        self.key = key
+        self.is_named = is_named
+        self.turn = turn
+        """Increases whenever a lane whose home this is has been served."""
+        self.lanes = 0
+        """How many lanes pass it."""
+        self.places = self.cost = 0
+        """What is promised to lanes, or bound to claims in flight."""
+        self.line: list[tuple[Rank, int, Lane]] = []
+        """A heap of the lanes that wait their turn, with the `Lane.stay` of each."""
+        self.stale = 0
+        self.aside: dict[Lane, None] | None = None
+        """The lanes that wait without holding up those behind them."""
+        self.aside_above = 0
+        """The highest cost that fitted when a lane was last put aside for its cost."""
+        self.waiting = 0
+        """The executions of the lanes in `line` and `aside`."""
+        self.timer: Timer | None = None
+
+    def first(self) -> Lane | None:
+        """Return the lane whose turn it is."""
+        line = self.line
+        while line:
+            rank, stay, lane = line[0]
+            if lane.stay != stay:
+                heappop(line)
+                self.stale -= 1
+            elif rank[2] != lane.home.turn:
+                heapreplace(line, (lane.rank(), stay, lane))
+            else:
+                return lane
+        return None
+
+    def forget(self, lane: Lane) -> None:
+        """Note that a lane has stopped waiting here, and so has changed its `stay`."""
+        if self.aside is not None and lane in self.aside:
+            del self.aside[lane]
+            return
+        self.stale += 1
+        if self.stale == len(self.line) or self.stale > len(self.line) // 2 + _STALE_ALLOWED:
+            self.line = [each for each in self.line if each[2].stay == each[1]]
+            heapify(self.line)
+            self.stale = 0
+
+
+class QueueLanes:
+    """The totals of one queue's lanes."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.total = 0
+        self.offered = 0
+        """The heads that are in the ready queue."""
+        self.for_keys = self.for_limits = 0
+        """The executions of the lanes that wait at a concurrency key, and at a named limit."""
+        self.claimed: set[Needs] = set()
+        """The `Lane.needs` that claims have met lately, so that a worker can be expected."""
+        self._counts: dict[int, int] = {}
+        """The executions by due time."""
+        self._due_times: list[int] = []
+        """A heap of the keys of `_counts`, and of some that have been removed from it."""
+
+    @property
+    def behind_offers(self) -> int:
+        """The executions that may follow the offered heads at once."""
+        return self.total - self.offered - self.for_keys - self.for_limits
+
+    def add(self, due_ms: int) -> None:
+        """Count an execution."""
+        count = self._counts.get(due_ms, 0)
+        if not count:
+            heappush(self._due_times, due_ms)
+        self._counts[due_ms] = count + 1
+        self.total += 1
+
+    def remove(self, due_ms: int) -> None:
+        """Undo `add`."""
+        self.total -= 1
+        self._counts[due_ms] -= 1
+        if self._counts[due_ms]:
+            return
+        del self._counts[due_ms]
+        if len(self._due_times) > 2 * len(self._counts) + _STALE_ALLOWED:
+            self._due_times = sorted(self._counts)
+        while self._due_times and self._due_times[0] not in self._counts:
+            heappop(self._due_times)
+
+    def oldest_due_ms(self) -> int:
+        """Return the earliest due time."""
+        return self._due_times[0]
+
+
+class Lane:
+    """Executions that wait in one order. It waits at a gate, is offered, or is about to move."""
+
+    __slots__ = (
+        *(
+            "_added",
+            "_entries",
+            "_heap",
+            "gate",
+            "gates",
+            "has_one_cost",
+            "head",
+            "home",
+            "is_offered",
+            "is_urgent",
+        ),
+        *("key_gate", "kind", "lapse", "lapses", "moves", "needs", "promised", "queue", "size"),
+        "stay",
+    )
+
+    def __init__(
+        self, kind: object, needs: Needs, queue: QueueLanes | None, gates: list[Gate], home: Gate
+    ) -> None:
+        self.kind = kind
+        self.needs = needs
+        self.queue = queue
+        """None for a *ticket*: the lane of a running lease that waits for an `ACQUIRE`."""
+        self.gates = gates
+        """Those of its named limits."""
+        self.key_gate: Gate | None = None
+        self.home = home
+        """Its most specific gate. Lanes of one home go in due order, and homes take turns."""
+        self.head: Entry | None = None
+        self.size = 0
+        self.is_urgent = False
+        """Others wait for it to finish, so it goes before them."""
+        self.has_one_cost = False
+        """It was made for a cost that was too high, and has no others."""
+        self.is_offered = False
+        self.gate: Gate | None = None
+        """Where it waits."""
+        self.stay = 0
+        """Identifies its wait at `gate`."""
+        self.promised: list[tuple[Gate, int]] = []
+        """The gates that keep a place for its head, each with a cost."""
+        self.lapse: Timer | None = None
+        self.moves = self.lapses = 0
+        """How often it has left one gate for another, or lost a promise, since it was served."""
+        self._added = 0
+        self._heap: list[tuple[Order, int]] = []
+        """The entries behind the head. Those that are not in `_entries` have been removed."""
+        self._entries: dict[int, Entry] = {}
+
+    def rank(self) -> Rank:
+        """Return its place at a gate: by urgency, priority, its home's turn and due time."""
+        assert self.head is not None
+        priority, due_ms, sequence = self.head.order
+        return 0 if self.is_urgent else 1, priority, self.home.turn, due_ms, sequence
+
+    def use_of(self, gate: Gate) -> LimitUse:
+        """Return what its head needs of one of its `gates`."""
+        assert self.head is not None
+        return self.head.uses[self.gates.index(gate)]
+
+    def add(self, entry: Entry) -> None:
+        """Add an entry. If that becomes the head, the lane must be neither offered nor waiting."""
+        self.size += 1
+        self._added += 1
+        entry.number = self._added
+        head = self.head
+        if head is None or entry.order < head.order:
+            self.head = entry
+            if head is None:
+                return
+            entry = head
+        self._entries[entry.number] = entry
+        heappush(self._heap, (entry.order, entry.number))
+
+    def remove(self, entry: Entry) -> None:
+        """Remove an entry. If that is the head, the lane must be neither offered nor waiting."""
+        self.size -= 1
+        if entry is not self.head:
+            del self._entries[entry.number]
+            if len(self._heap) > 2 * self.size + _STALE_ALLOWED:
+                self._heap = sorted([(one.order, number) for number, one in self._entries.items()])
+            return
+        self.head = None
+        while self._heap and self.head is None:
+            self.head = self._entries.pop(heappop(self._heap)[1], None)
+
+    def clear(self) -> None:
+        """Drop what refers back to it."""
+        self.head = self.gate = self.key_gate = None
+        self._entries.clear()
+        for gate in self.gates:
+            gate.line, gate.aside = [], None
