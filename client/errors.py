@@ -31,7 +31,7 @@ Each class has an HTTP status and a problem type. A node renders the exception a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import msgspec
 
@@ -78,6 +78,11 @@ class TimeballError(Exception):
         self.replaced_by = ""
         self.http_status = status if status is not None else self.status
 
+    @classmethod
+    def at(cls, field: str, detail: str) -> Self:
+        """Create the error for one field of the request."""
+        return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
+
     def problem(self) -> Problem:
         """Render as a problem document."""
         return Problem(
@@ -101,11 +106,6 @@ class InvalidRequest(TimeballError):
     code = "invalid-request"
     title = "The request is not valid"
     outcome = "not_applied"
-
-    @classmethod
-    def at(cls, field: str, detail: str) -> InvalidRequest:
-        """Create the error for one invalid field."""
-        return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class TooLarge(InvalidRequest):
@@ -153,11 +153,6 @@ class NotFound(TimeballError):
     code = "not-found"
     title = "Not found"
     outcome = "not_applied"
-
-    @classmethod
-    def at(cls, field: str, detail: str) -> NotFound:
-        """Create the error for a field that refers to something that does not exist."""
-        return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class MethodNotAllowed(TimeballError):
@@ -218,11 +213,6 @@ class QueueDraining(Conflict):
 
     code = "queue-draining"
     title = "The queue is not accepting new jobs"
-
-    @classmethod
-    def at(cls, field: str, detail: str) -> QueueDraining:
-        """Create the error for the field that names the queue."""
-        return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class DuplicateJob(Conflict):

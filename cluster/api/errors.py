@@ -217,7 +217,7 @@ def job_ended(request: Request) -> Conflict:
 
 def conflict_at(field: str, detail: str) -> Conflict:
     """Return a conflict that is caused by one field of the request."""
-    return Conflict(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
+    return Conflict.at(field, detail)
 
 
 def _job(request: Request) -> str:

@@ -16,7 +16,6 @@ from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     SMALL_VALUE_BYTES,
     TYPES_KEY,
-    FieldError,
     ResultTypes,
 )
 from timeball.cluster.http.messages import Format
@@ -170,7 +169,7 @@ def _too_large(field: str, size: str, max_bytes: int) -> TooLarge:
     detail = f"{size} bytes as MessagePack, more than {max_bytes}; send a reference to the data"
     if max_bytes == MAX_PAYLOAD_BYTES:
         detail += ", or set TIMEBALL_STORE for the Python client"
-    return TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
+    return TooLarge.at(field, detail)
 
 
 _ALWAYS_VALID: Final = frozenset({type(None), str, bool, int, bytes, datetime})

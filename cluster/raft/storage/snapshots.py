@@ -16,7 +16,6 @@ If the cluster's members have ever changed, the first chunk holds them.
 
 from __future__ import annotations
 
-import logging
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,7 +39,6 @@ _SUFFIX_DAMAGED = ".damaged"
 _INCOMING = "incoming.tmp"
 _WRITING = "writing.tmp"
 _KEPT = 2
-_logger = logging.getLogger(__name__)
 
 
 class SnapshotPosition(msgspec.Struct, frozen=True):
