@@ -73,6 +73,8 @@ from timeball.client.messages import JobTriggered as JobTriggered
 from timeball.client.messages import JobView as JobView
 from timeball.client.messages import LeftAlone as LeftAlone
 from timeball.client.messages import LimitUse as LimitUse
+from timeball.client.messages import LimitView as LimitView
+from timeball.client.messages import LimitWait as LimitWait
 from timeball.client.messages import MessageSent as MessageSent
 from timeball.client.messages import MessageView as MessageView
 from timeball.client.messages import NewJob as NewJob

@@ -14,6 +14,8 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from msgspec import UNSET
+
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import (
     MAX_COST,
@@ -24,6 +26,7 @@ from timeball.client.messages import (
     DeclaredLimit,
     LimitUse,
 )
+from timeball.client.messages.validation import suggestion
 
 _KEY_TYPES = "a string, an integer, a UUID, a date, an enum, None or a tuple of those"
 
@@ -90,6 +93,8 @@ class Limit:
 
         `amount` is a number, or comes from a task's arguments as in `per`.
         """
+        if self.declaration is not None and self.declaration.rate_limit is None:
+            raise ValueError(f"limit {self.name!r} has no rate_limit, so a cost would do nothing")
         if isinstance(amount, str) or callable(amount):
             return self._with(_cost=self._from_call(amount, "cost"))
         return self._with(_cost=self._whole_cost(amount))
@@ -109,6 +114,18 @@ class Limit:
         """The arguments that the key or the cost is known to come from."""
         of_cost = (self._cost.names or ()) if isinstance(self._cost, _FromCall) else ()
         return (*self.key_arguments, *of_cost)
+
+    def check_arguments(self, signature: inspect.Signature, task: str) -> None:
+        """Raise TypeError if the key or the cost comes from an argument that a task lacks."""
+        parameters = signature.parameters
+        if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            return
+        for name in self.arguments:
+            if name not in parameters:
+                raise TypeError(
+                    f"task {task!r}: limit {self.name!r} uses the argument {name!r}, but the "
+                    f"function has no such parameter{suggestion(name, parameters)}"
+                )
 
     def use(self, arguments: Mapping[str, Any] | None = None) -> LimitUse:
         """Return the key and the cost for a call. Raises TypeError or `InvalidRequest`."""
@@ -229,3 +246,14 @@ def resolve_limits(
 ) -> tuple[LimitUse, ...]:
     """Return limits as they are sent. `arguments` are those of a task's call, with defaults."""
     return tuple(one.use(arguments) if isinstance(one, Limit) else one for one in as_limits(limits))
+
+
+def name_and_key(limit: AnyLimit, key: object = UNSET) -> tuple[str, str | None]:
+    """Return what a change of a limit applies to. The key is None for the whole limit."""
+    if isinstance(limit, LimitUse):
+        limit = Limit(limit.name).key(limit.key)
+    (named,) = as_limits([limit])
+    assert isinstance(named, Limit)
+    if key is not UNSET:
+        named = named.key(key)
+    return named.name, None if named._key is None else named._with(_cost=1).use().key

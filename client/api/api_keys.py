@@ -27,6 +27,7 @@ class ApiKeyCalls(BaseClient):
         roles: ApiKeyRole | Sequence[ApiKeyRole],
         *,
         queues: str | Sequence[str] = (),
+        limits: str | Sequence[str] = (),
         expires_at: Time | None = None,
         expires_after_ms: Duration | None = None,
     ) -> messages.ApiKeyCreated:
@@ -39,6 +40,7 @@ class ApiKeyCalls(BaseClient):
             name: Identifies the key in lists and events.
             roles: One or more of "submit", "work", "read" and "admin".
             queues: Limit the key to these queue names, or prefixes followed by `*`.
+            limits: The named limits that a key with `queues` may use, in the same form.
             expires_at: When the key stops working. Default: never.
             expires_after_ms: The same, as milliseconds or a timedelta from now.
 
@@ -54,6 +56,7 @@ class ApiKeyCalls(BaseClient):
             name=name,
             roles=(roles,) if isinstance(roles, str) else tuple(roles),
             queues=(queues,) if isinstance(queues, str) else tuple(queues),
+            limits=(limits,) if isinstance(limits, str) else tuple(limits),
             expires_at=None if expires_at is None else instant(expires_at, "expires_at"),
             expires_after_ms=expires_after_ms,
             sha256=key_digest(key).hex(),

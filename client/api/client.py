@@ -26,6 +26,7 @@ from timeball.client.api.create_middleware import (
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
+from timeball.client.api.limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
 from timeball.client.api.timetables import TimetableCalls
@@ -60,6 +61,7 @@ class Client(
     ClusterCalls,
     DeadLetterCalls,
     DurableCalls,
+    LimitCalls,
     NotificationCalls,
     QueueCalls,
     TimetableCalls,
@@ -279,6 +281,7 @@ _CHANGES = {
     "dead letters": "replay purge replay_matching purge_matching",
     "bulk actions": "start_bulk stop_bulk",
     "queues": "put_queue update_queue declare_queues pause_queue drain_queue resume_queue",
+    "limits": "set_limit clear_limit pause_limit resume_limit delete_limit",
     "workers": "remove_worker quiet_worker terminate_worker resume_worker",
     "notifications": "put_notification_rule delete_notification_rule send_test_notification",
     "API keys": "create_api_key revoke_api_key",

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
-from timeball.client.errors import MethodNotAllowed
+from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
 from timeball.client.times import caller_level
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
@@ -20,6 +21,8 @@ _WARNINGS = {
     "start a worker for it",
     "key_limit": "concurrency_key limits nothing in queue %(queue)r: declare "
     "app.queue(%(queue)r, max_concurrency_per_key=1)",
+    "limit": "nothing has declared limit %(limit)r, so this job waits: check the name, or start "
+    "a worker of the app that declares it",
 }
 _MAX_WARNINGS = 1_000
 _warned: set[tuple[str, str]] = set()
@@ -31,6 +34,11 @@ def expect_key_limit(queue: str) -> None:
     _warned.add((queue, "key_limit"))
 
 
+def expect_limit(name: str) -> None:
+    """Do not warn that a named limit is undeclared: a worker will declare it."""
+    _warned.add(("", f"limit {name}"))
+
+
 def expect_worker(queue: str) -> None:
     """Do not warn that a queue has had no worker: the cluster may not know this process's yet."""
     _warned.add((queue, "worker"))
@@ -39,14 +47,28 @@ def expect_worker(queue: str) -> None:
 def warn_of_queue(queue: str, lacks: Iterable[str]) -> None:
     """Log each cause once, with the caller's line. The job exists, so nothing may be raised."""
     for cause in lacks:
-        if cause in _WARNINGS and (queue, cause) not in _warned and len(_warned) < _MAX_WARNINGS:
-            _warned.add((queue, cause))
+        kind, _, limit = cause.partition(" ")
+        subject = "" if limit else queue, cause
+        if kind in _WARNINGS and subject not in _warned and len(_warned) < _MAX_WARNINGS:
+            _warned.add(subject)
             log, level = logging.getLogger("timeball.client"), caller_level()
             file, line, *_ = log.findCaller(stacklevel=level)
             # A call that an event loop runs as a task of its own has no caller to name.
             place = "" if Path(file).parent.name == "asyncio" else f"{file}:{line}: "
-            details = {"queue": queue, "place": place}
-            log.warning("%(place)s" + _WARNINGS[cause], details, stacklevel=level)
+            details = {"queue": queue, "limit": limit, "place": place}
+            log.warning("%(place)s" + _WARNINGS[kind], details, stacklevel=level)
+
+
+def refusals(request: messages.QueueDeclarations, detail: str) -> list[messages.DeclarationResult]:
+    """Return the results of a request that was refused as a whole."""
+    names = [each.queue for each in request.queues]
+    names += [f"limit {each.name}" for each in request.limits or ()]
+    return [messages.DeclarationResult(name, "refused", detail=detail) for name in names]
+
+
+def subject_of(result: messages.DeclarationResult) -> str:
+    """Return "queue NAME" or "limit NAME" for a result of `declare_queues`."""
+    return result.name if result.name.startswith("limit ") else f"queue {result.name}"
 
 
 class QueueCalls(BaseClient):
@@ -133,15 +155,20 @@ class QueueCalls(BaseClient):
     async def declare_queues(
         self, declarations: messages.QueueDeclarations
     ) -> list[messages.DeclarationResult]:
-        """Declare the queue limits of a program's code. Workers do this for `App.queue`."""
+        """Declare the limits in a program's code, as workers do for `App.queue` and `App.limit`."""
         body, reply = encode_request(declarations), messages.SchedulesDeclared
         call = HttpCall("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
         try:
             return (await self._call(call)).results
         except MethodNotAllowed:
             detail = "its limits are not applied until all nodes run release 0.12 or later"
-            names = [each.queue for each in declarations.queues]
-            return [messages.DeclarationResult(name, "refused", detail=detail) for name in names]
+            return refusals(declarations, detail)
+        except InvalidRequest as error:
+            if error.errors != [messages.FieldError("limits", "unknown field")]:
+                raise
+        detail = "it is not applied until all nodes run release 0.15 or later"
+        refused = refusals(replace(declarations, queues=()), detail)
+        return await self.declare_queues(replace(declarations, limits=UNSET)) + refused
 
     async def pause_queue(
         self, name: str, *, if_version: int | None = None

@@ -185,6 +185,16 @@ class SyncClient:
     drain_queue = blocking(Client.drain_queue)
     resume_queue = blocking(Client.resume_queue)
 
+    limits = iterating(Client.limits)
+    limit_keys = iterating(Client.limit_keys)
+    limit = blocking(Client.limit)
+    set_limit = blocking(Client.set_limit)
+    clear_limit = blocking(Client.clear_limit)
+    pause_limit = blocking(Client.pause_limit)
+    resume_limit = blocking(Client.resume_limit)
+    hold_limit = blocking(Client.hold_limit)
+    delete_limit = blocking(Client.delete_limit)
+
     worker = blocking(Client.worker)
     workers = iterating(Client.workers)
     worker_executions = iterating(Client.worker_executions)

@@ -24,6 +24,7 @@ _BUILT_IN = {
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",
+    "limits": "commands.limits",
     "notify": "commands.notify",
     "outbox": "commands.outbox",
     "queue": "commands.queues",

@@ -9,6 +9,8 @@ Needs the `django` extra; see docs/guides/django.md.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from timeball.client.django.limits import limited
+
 if TYPE_CHECKING:
     from timeball.client.django.backend import TimeballBackend
 else:
@@ -20,4 +22,4 @@ else:
         return import_module(f"{__name__}.backend").TimeballBackend
 
 
-__all__ = ["TimeballBackend"]
+__all__ = ["TimeballBackend", "limited"]

@@ -24,6 +24,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
+from timeball.client.django.limits import limits_of
 from timeball.client.django.tasks_api import backends, base, exceptions, signals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import OutgoingCall, prepare
@@ -131,6 +132,7 @@ class TimeballBackend(backends.BaseTaskBackend):
         else:
             client = self.client
         retry = self.retry
+        limits = limits_of(task, args, kwargs)
 
         def create() -> None:
             created = client.create(
@@ -141,6 +143,7 @@ class TimeballBackend(backends.BaseTaskBackend):
                 retry=retry,
                 timeout_ms=self.options.get("TIMEOUT_MS"),
                 tags=[_RESULT_TAG + call.result_id] if call.result_id else [],
+                limits=limits,
             )
             jobs.update(result, id=call.result_id or created.execution_id)
             notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)

@@ -12,6 +12,7 @@ from django.utils import timezone
 from timeball.client.api.sync_client import run_sync
 from timeball.client.django import jobs
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
+from timeball.client.django.limits import declared_limits
 from timeball.client.django.tasks_api import base, root, signals
 from timeball.client.handlers.context import (
     ExecutionCancelled,
@@ -68,7 +69,9 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         return await sync_to_async(attempt.succeed)(value)
 
     function = run_async if inspect.iscoroutinefunction(task.func) else run
-    return Task(function, name=task.module_path, options={"queue": task.queue_name})
+    made = Task(function, name=task.module_path, options={"queue": task.queue_name})
+    made.declared_options = {**made.options, "limits": declared_limits(task)}  # for its worker
+    return made
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:

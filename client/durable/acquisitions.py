@@ -19,6 +19,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client.durable.calls import DurableCall, Fields, digest_of
@@ -135,10 +136,10 @@ class Acquisitions:
                 f"timedelta(seconds=retry_after); got {type(until).__name__}"
             )
         (use,) = uses_of(self._context, [limit])
-        return self._hold(use.name, until, use.key if _has_key(limit) else None, blocking)
+        return self._hold(use.name, until, use.key if _has_key(limit) else UNSET, blocking)
 
     async def _hold(
-        self, name: str, until: timedelta | datetime, key: str | None, blocking: bool
+        self, name: str, until: timedelta | datetime, key: object, blocking: bool
     ) -> None:
         if self._is_replaying() or (isinstance(until, timedelta) and until <= timedelta()):
             return

@@ -14,6 +14,10 @@ QUEUE_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\*?\Z"
 """A queue name, or a prefix followed by `*`."""
 SHA256_HEX = r"\A[0-9a-fA-F]{64}\Z"
 MAX_QUEUE_PATTERNS = 32
+NamePatterns = Annotated[
+    tuple[Annotated[str, Meta(extra_json_schema={"pattern": QUEUE_PATTERN})], ...],
+    Meta(max_length=MAX_QUEUE_PATTERNS),
+]
 ApiKeyState = Literal["active", "expired", "revoked"]
 
 
@@ -28,10 +32,9 @@ class NewApiKey(Request, frozen=True, kw_only=True, omit_defaults=True):
 
     name: ApiKeyName
     roles: Annotated[tuple[ApiKeyRole, ...], Meta(min_length=1, max_length=4)]
-    queues: Annotated[
-        tuple[Annotated[str, Meta(extra_json_schema={"pattern": QUEUE_PATTERN})], ...],
-        Meta(max_length=MAX_QUEUE_PATTERNS),
-    ] = ()
+    queues: NamePatterns = ()
+    limits: NamePatterns = ()
+    """The named limits that a key with `queues` may use, in the same form. Default: none."""
     expires_at: Instant | None = None
     expires_after_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     sha256: Annotated[str, Meta(extra_json_schema={"pattern": SHA256_HEX})] | None = None
@@ -52,6 +55,8 @@ class ApiKeyView(Answer, frozen=True, kw_only=True):
     expires_at: str | None
     revoked_at: str | None
     static: bool = False
+    limits: tuple[str, ...] = ()
+    """The named limits that a key with `queues` may use."""
 
 
 class ApiKeyCreated(ApiKeyView, frozen=True, kw_only=True):
@@ -82,3 +87,5 @@ class Identity(Answer, frozen=True, kw_only=True):
     """None if the cluster requires no API key. Every caller is then an admin."""
     roles: tuple[str, ...]
     queues: tuple[str, ...]
+    limits: tuple[str, ...] = ()
+    """The named limits that a key with `queues` may use."""

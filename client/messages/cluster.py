@@ -257,9 +257,9 @@ class Finding(Answer, frozen=True):
     title: str
     detail: str
     subject: str
-    """`cluster`, `queues`, `schedules`, `dead` or `executions`. Later releases may add others."""
+    """`cluster`, `queues`, `limits`, `schedules`, `dead` or `executions`; later maybe others."""
     id: str | None = None
-    """The name of the queue, the job id of the schedule, or the id of the execution."""
+    """The name of the queue or limit, the job id of the schedule, or the id of the execution."""
 
 
 class FindingList(Answer, frozen=True):

@@ -15,6 +15,7 @@ from timeball.client.messages.base import (
     ExecutionStateName,
 )
 from timeball.client.messages.jobs import Paused
+from timeball.client.messages.limits import LimitWait
 
 UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
@@ -142,6 +143,8 @@ class ExecutionView(Answer, frozen=True):
     """Set while it is cancelled but may still clean up: the deadline for that."""
     streams: dict[str, int] | None = None
     """The number of items in each of its streams, if it has any."""
+    waiting_for_limits: tuple[LimitWait, ...] = ()
+    """The named limits that stop it, while it is due."""
     deadline_at: str | None = None
     """Until it is cancelled or ends: when its deadline cancels it, as `deadline_exceeded`."""
     paused: Paused | None = None

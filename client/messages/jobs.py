@@ -27,7 +27,7 @@ from timeball.client.messages.base import (
     Time,
 )
 from timeball.client.messages.durations import PlainDurations
-from timeball.client.messages.limits import LimitUse
+from timeball.client.messages.limits import LimitUse, LimitWait
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
@@ -166,7 +166,8 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """Whether the request was merged into a debounced job that an earlier request had created."""
     queue_lacks: tuple[str, ...] = ()
     """"worker" if none has ever served the job's queue; "key_limit" if the job has a
-    `concurrency_key` and the queue has no `max_concurrency_per_key`."""
+    `concurrency_key` and the queue has no `max_concurrency_per_key`; "limit NAME" for each named
+    limit that nothing has declared."""
 
     def __hash__(self) -> int:
         return hash(self.execution_id or self.job_id)
@@ -262,6 +263,8 @@ class JobView(Answer, frozen=True):
     hold_key: bool | None = None
     deadline_ms: int | None = None
     limits: tuple[LimitUse, ...] = ()
+    waiting_for_limits: tuple[LimitWait, ...] = ()
+    """The named limits that stop one of its due executions. Lists leave them out."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

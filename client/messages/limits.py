@@ -1,12 +1,12 @@
-"""Messages about named limits: a job's use of one, and their declarations, keys and status."""
+"""Messages about named limits: a job's use of one, and their keys, changes and status."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import MAX_BATCH, QueueName, Request
+from timeball.client.messages.base import Answer, Instant, QueueName, Request
 from timeball.client.messages.queues import Concurrency, RateLimit
 
 MAX_JOB_LIMITS = 8
@@ -31,32 +31,70 @@ class LimitUse(Request, frozen=True, omit_defaults=True):
 LimitUses = Annotated[tuple[LimitUse, ...], Meta(max_length=MAX_JOB_LIMITS)]
 
 
-class Allowance(Request, frozen=True, kw_only=True, omit_defaults=True):
-    """What one key of a limit may use."""
+class LimitUpdate(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """A change to one `key` of a limit, or without one to the whole limit.
 
-    max_concurrency: Concurrency | None = None
-    """The most executions that may be leased at once."""
-    rate_limit: RateLimit | None = None
-    """The most cost that may start in any period."""
-
-
-class DeclaredLimit(Request, frozen=True):
-    """The allowance that an app's code gives each key of a limit."""
-
-    name: QueueName
-    app: QueueName
-    allowance: Allowance
-
-
-class LimitDeclarations(Request, frozen=True):
-    """The limits that a program declares. A worker repeats this request while it runs.
-
-    The program vouches that its `apps` declare no other limits; `prune` removes earlier ones.
-    `force` also overrides later deploys, other apps and operators.
+    Omitted values are kept, and null means unlimited. `reset` first removes the values that earlier
+    changes have set, except a pause. `paused: false` also ends a hold.
     """
 
-    limits: Annotated[tuple[DeclaredLimit, ...], Meta(max_length=MAX_BATCH)] = ()
-    apps: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] = ()
-    force: bool = False
-    prune: bool = False
-    dry_run: bool = False
+    key: LimitKey | None = None
+    max_concurrency: Concurrency | UnsetType | None = UNSET
+    rate_limit: RateLimit | UnsetType | None = UNSET
+    paused: bool | UnsetType = UNSET
+    reset: bool = False
+
+
+class LimitHold(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """Starts nothing of one `key`, or of the whole limit, `until` a time or for `delay_ms`.
+
+    It never shortens an earlier hold, and lasts at most 31 days.
+    """
+
+    key: LimitKey | None = None
+    until: Instant | None = None
+    delay_ms: Annotated[int, Meta(ge=0)] | None = None
+
+
+class LimitView(Answer, frozen=True, kw_only=True):
+    """A named limit, or one `key` of it. The allowance of a whole limit applies to each key."""
+
+    name: str
+    key: str | None
+    exists: bool
+    """False if jobs name the limit, but nothing has declared it. They wait."""
+    max_concurrency: int | None
+    rate_limit: RateLimit | None
+    overridden: tuple[str, ...]
+    """The settings that were set for this key, or by an operator for the whole limit."""
+    declared_by: str | None
+    paused: bool
+    held_until_at: str | None
+    running: int
+    waiting: int | None
+    """The due executions that it stops. Null if the responding node cannot reach the leader."""
+    used: int | None = None
+    """Of a key with a rate: how much of it is taken."""
+
+
+class LimitList(Answer, frozen=True):
+    """One page of limits, or of the keys of one. `cursor` selects the next page."""
+
+    limits: list[LimitView]
+    cursor: str | None
+    applied_index: int
+
+
+class LimitWait(Answer, frozen=True):
+    """A key of a limit that stops a due execution.
+
+    `reason` is "undeclared", "paused", "cost_too_high", "held", "max_concurrency", "rate_limit" or
+    "earlier_jobs". For a limit that the caller's API key was not given, only `text` is set.
+    """
+
+    name: str
+    key: str
+    reason: str
+    until_at: str | None
+    text: str
+    """The same in English. The wording may change between releases."""

@@ -18,14 +18,16 @@ Concurrency = Annotated[int, Meta(ge=1, le=1_000_000)]
 ArchiveAge = Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)]
 ArchiveSize = Annotated[int, Meta(ge=65_536, le=10**12)]
 Quota = Annotated[int, Meta(ge=1, le=10**12)]
+MAX_QUEUE_RATE = 1_000_000
 
 
 class RateLimit(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
     """At most `executions` jobs and retries start in any `per_ms`. Resumptions do not count."""
 
-    executions: Annotated[int, Meta(ge=1, le=1_000_000)]
+    executions: Annotated[int, Meta(ge=1, le=10**9)]
+    """At most 1,000,000 for a queue. For a named limit, it is the sum of the jobs' costs."""
     per_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 1_000
-    burst: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
+    burst: Annotated[int, Meta(ge=1, le=10**9)] | None = None
     """Makes the rate an average: up to this many start at once, in addition to a period's jobs."""
 
     if TYPE_CHECKING:
@@ -67,11 +69,21 @@ class DeclaredQueue(Request, frozen=True):
     limits: QueueSettings
 
 
+class DeclaredLimit(Request, frozen=True):
+    """The allowance that an app's code gives each key of a named limit."""
+
+    name: QueueName
+    app: QueueName
+    max_concurrency: Concurrency | None = None
+    rate_limit: RateLimit | None = None
+
+
 class QueueDeclarations(Request, frozen=True):
-    """The queues that a program declares. A worker repeats this request while it runs.
+    """The queues and named limits that a program declares. A worker repeats this request.
 
     The program vouches that its `apps` declare no limits for the queues in `others`; `prune`
-    removes earlier ones. `force` also overrides later deploys, other apps and operators.
+    removes earlier ones. `force` also overrides later deploys, other apps and operators. The result
+    for one of `limits` is named "limit NAME".
     """
 
     queues: Annotated[tuple[DeclaredQueue, ...], Meta(max_length=MAX_BATCH)] = ()
@@ -80,6 +92,7 @@ class QueueDeclarations(Request, frozen=True):
     force: bool = False
     prune: bool = False
     dry_run: bool = False
+    limits: Annotated[tuple[DeclaredLimit, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):
@@ -146,6 +159,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """The app whose code declares limits for it."""
     overridden: tuple[str, ...] = ()
     """The declared limits that an operator has changed."""
+    waiting_for_limits: int = 0
+    """How many due executions wait for named limits."""
 
 
 class QueueList(Answer, frozen=True):

@@ -4,24 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from timeball.client.api.queues import expect_limit
 from timeball.client.limits import Limit, as_limits, resolve_limits
-from timeball.client.messages import (
-    Allowance,
-    DeclaredLimit,
-    LimitDeclarations,
-    LimitUse,
-    RateLimit,
-)
-from timeball.client.messages.validation import suggestion
+from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit
 from timeball.client.sensitive import Masker
-from timeball.client.tasks.arguments import Parameters, takes_argument
-from timeball.client.tasks.queues import apps_of, is_reload, validated
+from timeball.client.tasks.arguments import Parameters
+from timeball.client.tasks.queues import is_reload, validated
 from timeball.client.times import normalized
-
-if TYPE_CHECKING:
-    from timeball.client.tasks.definition import Task
 
 _HIDE_KEYS = "declare the limit with sensitive=True, so that only digests of its keys are sent"
 
@@ -58,13 +49,14 @@ class LimitMethods:
         limit = Limit(name, sensitive=sensitive)
         if max_concurrency is None and rate_limit is None:
             raise ValueError(f"limit {name!r} needs max_concurrency, rate_limit or both")
-        given = normalized(Allowance(max_concurrency=max_concurrency, rate_limit=rate_limit))
-        limit.declaration = DeclaredLimit(name, self.name, validated(given, f"limit {name!r}"))
+        given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit))
+        limit.declaration = validated(given, f"limit {name!r}")
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._limits.get(name, (limit, None))
         if vars(old) != vars(limit) and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares limit {name!r} twice: use one call")
         self._limits[name] = limit, origin
+        expect_limit(name)
         return limit
 
 
@@ -73,14 +65,9 @@ def check_limits(limits: object, parameters: Parameters, task: str) -> None:
     for limit in as_limits(limits):
         if not isinstance(limit, Limit):
             continue
-        for name in limit.arguments:
-            if not takes_argument(parameters.signature, name):
-                raise TypeError(
-                    f"task {task!r}: limit {limit.name!r} uses the argument {name!r}, but the "
-                    f"function has no such parameter"
-                    f"{suggestion(name, parameters.signature.parameters)}"
-                )
-            if name in parameters.sensitive and name in limit.key_arguments and not limit.sensitive:
+        limit.check_arguments(parameters.signature, task)
+        for name in limit.key_arguments:
+            if name in parameters.sensitive and not limit.sensitive:
                 raise TypeError(
                     f"task {task!r}: the key of limit {limit.name!r} would show the sensitive "
                     f"argument {name!r}; {_HIDE_KEYS}"
@@ -126,20 +113,3 @@ def with_call_limits(
         return options
     sent = parameters.bind(args, kwargs or {})
     return {**options, "limits": limits_of_call(options["limits"], parameters, sent)}
-
-
-def limit_declarations(
-    tasks: Sequence[Task[..., Any]], modules: Iterable[str] = ()
-) -> LimitDeclarations:
-    """Return the request for the limits of these tasks' apps, and for others that they use."""
-    apps = [app for app in apps_of(tasks, modules) if isinstance(app, LimitMethods)]
-    found: list[Any] = [limit for app in apps for limit, _ in app._limits.values()]
-    for task in tasks:
-        found += task.declared_options.get("limits", ())
-    for name in sorted({task.__module__ for task in tasks}):  # as `run.acquire` may use them
-        found += getattr(sys.modules.get(name), "__dict__", {}).values()
-    declared: dict[str, DeclaredLimit] = {}
-    for each in found:
-        if type(each) is Limit and each.declaration is not None:
-            declared.setdefault(each.name, each.declaration)
-    return LimitDeclarations(tuple(declared.values()), tuple(app.name for app in apps))

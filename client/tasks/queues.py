@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from timeball.client.api.queues import expect_key_limit
-from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSettings, RateLimit
+from timeball.client.limits import Limit
+from timeball.client.messages import (
+    MAX_QUEUE_RATE,
+    DeclaredLimit,
+    DeclaredQueue,
+    QueueDeclarations,
+    QueueSettings,
+    RateLimit,
+)
 from timeball.client.messages.validation import explain
 from timeball.client.times import duration_ms, normalized
 
@@ -70,6 +78,8 @@ class QueueMethods:
             archive_max_bytes=archive_max_bytes,
         )
         new = validated(DeclaredQueue(name, self.name, normalized(limits)), f"queue {name!r}")
+        if rate_limit and max(rate_limit.executions, rate_limit.burst or 0) > MAX_QUEUE_RATE:
+            raise ValueError(f"queue {name!r}: rate_limit: at most {MAX_QUEUE_RATE:,} executions")
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._queues.get(name, (new, None))
         if old != new and not is_reload(origin, old_origin):
@@ -94,7 +104,7 @@ def validated(message: M, subject: str) -> M:
         raise ValueError(f"{subject}: {field.removeprefix('limits.')}: {detail}") from None
 
 
-def apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[QueueMethods]:
+def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Any]:
     """Return the apps of the tasks, and those in `modules`.
 
     A task without an app, such as Django's, contributes the apps in its own module.
@@ -109,10 +119,30 @@ def apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Que
 def queue_declarations(
     tasks: Sequence[Task[..., Any]], modules: Iterable[str] = (), *, only_used: bool = True
 ) -> QueueDeclarations:
-    """Return the request for the queues of these tasks, or for all that their apps declare."""
-    apps = apps_of(tasks, modules)
+    """Return the request for the queues of these tasks, or for all that their apps declare.
+
+    It has all named limits of the apps, because `run.acquire` may use any of them.
+    """
+    apps = _apps_of(tasks, modules)
     used = {task.queue for task in tasks}
     declared = [each for app in apps for each, _ in app._queues.values()]
     declared = [each for each in declared if each.queue in used or not only_used]
     others = sorted(used - {each.queue for each in declared}) if apps else []
-    return QueueDeclarations(tuple(declared), tuple(app.name for app in apps), tuple(others))
+    limits = _declared_limits(tasks, apps)
+    return QueueDeclarations(
+        tuple(declared),
+        tuple(app.name for app in apps),
+        tuple(others),
+        limits=limits if limits or not only_used else msgspec.UNSET,
+    )
+
+
+def _declared_limits(tasks: Sequence[Task[..., Any]], apps: list[Any]) -> tuple[DeclaredLimit, ...]:
+    """Return the apps' limits, and other apps' that the tasks or their modules refer to."""
+    found: list[Any] = [limit for app in apps for limit, _ in app._limits.values()]
+    for task in tasks:
+        found += task.declared_options.get("limits", ())
+    for name in sorted({task.__module__ for task in tasks}):
+        found += getattr(sys.modules.get(name), "__dict__", {}).values()
+    declared = (each.declaration for each in found if type(each) is Limit)
+    return tuple(dict.fromkeys(each for each in declared if each is not None))

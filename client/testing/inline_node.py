@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from timeball.client.api.base import log_warnings, wall_ms
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import Handover
+from timeball.client.api.queues import subject_of
 from timeball.client.api.stored_values import holds_values
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
@@ -159,7 +160,7 @@ class InlineNode:
 
     async def next_due_ms(self) -> int | None:
         """Return when a job that could run is due next, also a recurring one, or a deadline."""
-        times = [e.due_ms for e in self._runnable(self._node.scheduled())]
+        times = list(map(self._node.free_at_ms, self._runnable(self._node.scheduled())))
         times.append(await self.next_deadline_ms())
         return min((ms for ms in times if self.cluster.now_ms < ms < MAX_INSTANT_MS), default=None)
 
@@ -177,11 +178,9 @@ class InlineNode:
         await self._record()
 
     async def _declare_queues(self) -> None:
-        if (request := self._catalog.take_declarations()) and request.queues:
+        if (request := self._catalog.take_declarations()) and (request.queues or request.limits):
             results = await self._client.declare_queues(request)
-            log_warnings(
-                [f"queue {r.name!r}: {r.detail}" for r in results if r.status == "refused"]
-            )
+            log_warnings([f"{subject_of(r)}: {r.detail}" for r in results if r.status == "refused"])
 
     def _runnable(self, executions: list[Execution]) -> list[Execution]:
         return sorted(

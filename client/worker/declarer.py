@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
+from timeball.client.api.queues import refusals, subject_of
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.client.messages import DeclarationResult
 from timeball.client.older_servers import lacks_route
@@ -79,21 +80,19 @@ class Declarer:
         """Like `run`. Claims wait until the cluster has applied or refused the declared limits."""
         request = replace(queue_declarations(self.tasks, self.modules), force=self.force)
         logged: list[DeclarationResult] = []
-        if not request.queues:
+        has_limits = request.queues or request.limits
+        if not has_limits:
             start_claiming()
-        while request.queues or request.others:
+        while has_limits or request.others:
             try:
                 results = await self._client.declare_queues(request)
             except (Unavailable, OutcomeUnknown, Overloaded) as error:
-                if request.queues:
+                if has_limits:
                     log.warning("queue limits are not confirmed yet, retrying: %s", error)
-                await asyncio.sleep(FIRST_RETRY_S if request.queues else INTERVAL_S)
+                await asyncio.sleep(FIRST_RETRY_S if has_limits else INTERVAL_S)
                 continue
             except TimeballError as error:
-                detail = f"its limits are not applied: {error}"
-                results = [
-                    DeclarationResult(q.queue, "refused", detail=detail) for q in request.queues
-                ]
+                results = refusals(request, f"its limits are not applied: {error}")
             for result in results:
                 if result not in logged:
                     _log_queue(result)
@@ -135,9 +134,13 @@ class Declarer:
 
 
 def _log_queue(result: DeclarationResult) -> None:
+    kind, name = subject_of(result).split(" ")
     if result.detail:
         remedy = _APPLY if result.status == "unchanged" else _REMEDIES.get(result.status)
+        if (kind, result.status) == ("limit", "undeclared"):
+            remedy = f"once no job uses it, run `timeball limits delete {name}`"
         advice = "; ".join(filter(None, (result.detail, remedy)))
-        log.warning("queue %r is not as declared: %s", result.name, advice)
+        log.warning("%s %r is not as declared: %s", kind, name, advice)
     elif result.status != "unchanged":
-        log.info("the limits of queue %r were %s", result.name, result.status)
+        what = "the limits of queue %r were %s" if kind == "queue" else "limit %r was %s"
+        log.info(what, name, result.status)

@@ -20,7 +20,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import QueueScope, ScopedCall
 from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.queries import DeadFilter
-from timeball.cluster.state.schema.bulk import RETRY, BulkRequest
+from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
 
@@ -107,6 +107,9 @@ class Selection:
             return obstacles.WORKFLOW_STEP
         if match.handled:
             return obstacles.HANDLED
+        starts_work = self.request.kind in (RETRY, RUN_NOW, MOVE)
+        if starts_work and not self.call.has_limits_of(match.execution.job.options):
+            return obstacles.FOREIGN_LIMIT
         machine = self._machine
         return obstacles.obstacle(
             self.request, match.execution, now_ms, machine.workflows, machine.keys

@@ -149,6 +149,14 @@ class EmbeddedNode(Node):
         """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""
         return self.group.state.deadlines.by_time.first() or MAX_INSTANT_MS
 
+    def free_at_ms(self, execution: Execution) -> int:
+        """Return when an execution is due, or if it is, when its named limits will allow it."""
+        now_ms = self.wall_clock_ms()
+        if execution.due_ms > now_ms:
+            return execution.due_ms
+        obstacles = self.group.state.limit_obstacles(execution, now_ms)
+        return max((each.until_ms for each in obstacles), default=0)
+
     def suspended(self) -> int:
         """Return how many executions are suspended."""
         return self.group.state.durable.suspended

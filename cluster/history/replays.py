@@ -10,7 +10,7 @@ from timeball.cluster.archive.interface import Archived
 from timeball.cluster.history.dead_pages import Letter
 from timeball.cluster.history.letter_records import may_replay_run, record_of
 from timeball.cluster.history.lookups import may_see_workflow, required
-from timeball.cluster.services.scope import NO_JOB, ScopedCall
+from timeball.cluster.services.scope import FOREIGN_LIMIT, NO_JOB, ScopedCall
 from timeball.cluster.state.archived_letters import PART_BYTES
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import workflow_id_of
@@ -27,6 +27,7 @@ MAX_ARCHIVED: Final = 100
 """How many letters one operation takes from the archive. Every node decodes them in one step."""
 MAX_RECORD_BYTES: Final = PART_BYTES
 """An operation ends with the letter whose record makes it this large."""
+_LEFT_DEAD: Final = f"a dead letter was not replayed, because it {FOREIGN_LIMIT}"
 
 
 class Target(NamedTuple):
@@ -99,12 +100,15 @@ def _unless_hidden(call: ScopedCall, target: Target) -> Target:
 async def without_refused_runs(
     call: ScopedCall, action: Action, targets: Sequence[Target]
 ) -> list[Target]:
-    """Hide the scheduled workflow runs that the caller may not replay, or that it should retry."""
+    """Hide the letters that the caller may not replay, and the runs that it should retry."""
     if action is not Replay:
         return list(targets)
     kept = list(targets)
     for place, (_, nominal_ms, dead, _) in enumerate(targets):
-        if _is_dead_run(dead) and not (
+        if dead is not None and call.may_see(dead.job) and not call.has_limits_of(dead.job.options):
+            kept[place] = Target(NO_JOB, nominal_ms)
+            call.warnings = tuple(dict.fromkeys((*call.warnings, _LEFT_DEAD)))
+        elif _is_dead_run(dead) and not (
             await _may_use_queues(call, dead) and await may_replay_run(call, dead)
         ):
             kept[place] = Target(NO_JOB, nominal_ms)

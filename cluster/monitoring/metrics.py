@@ -22,6 +22,7 @@ from timeball.cluster.derived import HEALTH, METRICS, DerivedViews
 from timeball.cluster.dispatch.interfaces import Instruments, LeaseEvent
 from timeball.cluster.monitoring.activity import QueueActivity, TaskActivity
 from timeball.cluster.monitoring.families import BatchHistogram, Families, counter
+from timeball.cluster.monitoring.limit_metrics import limit_families
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
@@ -153,6 +154,8 @@ class Metrics:
             queues = QueueMetrics(state, dispatcher, services.wall_clock_ms())
             await queues.read()
             parts.append(generate_latest(queues))
+            limits = partial(limit_families, state, dispatcher, services.wall_clock_ms())
+            parts.append(generate_latest(Families(limits)))
         with guard(HEALTH, self._schedules.clear):
             await self._schedules.read(state, dispatcher, services.wall_clock_ms())
             parts.append(generate_latest(self._schedules))

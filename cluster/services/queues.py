@@ -8,6 +8,7 @@ from typing import cast
 import msgspec
 
 from timeball.client import messages
+from timeball.client.errors import InvalidRequest
 from timeball.client.messages import QueueDetails, WaitReason
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
@@ -44,14 +45,13 @@ def queue_view(
     serving = services.serving()
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
     waiting = dispatcher.waiting_for_worker(name).items()
-    rate = settings.rate_limit
     declared = services.state.declarations.queues.get(name) or QueueDeclaration(name)
     view = QueueDetails(
         name=name,
         state=cast("messages.QueueState", settings.state),
         max_concurrency=settings.max_concurrency or None,
         max_concurrency_per_key=settings.max_concurrency_per_key or None,
-        rate_limit=None if rate is None else _rate_view(rate),
+        rate_limit=rate_view(settings.rate_limit),
         archive_keep_ms=settings.archive_keep_ms or None,
         archive_max_bytes=settings.archive_max_bytes or None,
         max_pending=settings.max_pending or None,
@@ -81,13 +81,27 @@ def stored_rate(limit: messages.RateLimit, level: int) -> RateLimit:
     return RateLimit(limit.executions, limit.per_ms, limit.burst or default_burst)
 
 
-def _rate_view(rate: RateLimit) -> messages.RateLimit:
+def queue_rate(limit: messages.RateLimit, level: int) -> RateLimit:
+    """Like `stored_rate`, for a queue, which allows less than a named limit."""
+    for field in ("executions", "burst"):
+        if (getattr(limit, field) or 0) > messages.MAX_QUEUE_RATE:
+            detail = f"expected at most {messages.MAX_QUEUE_RATE} for a queue"
+            raise InvalidRequest.at(f"rate_limit.{field}", detail)
+    return stored_rate(limit, level)
+
+
+def rate_view(rate: RateLimit | None) -> messages.RateLimit | None:
+    """Render a rate limit in the form that requests use."""
+    if rate is None:
+        return None
     burst = rate.burst or None
     return messages.RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
 
 
 def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
     """Return None if nothing waits, or if only the leader knows."""
+    if queue.waiting_for_limits >= max(queue.ready or 0, 1) and queue.state != "paused":
+        return WaitReason(f"Named limits stop {queue.waiting_for_limits:,} due jobs", stuck=False)
     if not queue.ready:
         return None
     if queue.waiting_for_room and queue.state != "paused":

@@ -19,20 +19,24 @@ from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import QueuePredicate, is_visible
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.api_keys import in_scope
+from timeball.cluster.state.schema.api_keys import in_scope, split_scope
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import Checkpoint
 from timeball.cluster.state.schema.operations import AnyOperation, Scoped
+from timeball.cluster.state.schema.workflows import decode_steps
 from timeball.cluster.wire.ids import decode_execution_id
 
 NO_JOB: Final = 0
 """No job has this id, because ids derive from log indexes, which start at 1."""
+FOREIGN_LIMIT: Final = "has a named limit that this API key was not given"
 
 
 class QueueScope:
-    """The queues that a key is limited to: exact names, and prefixes that end in `*`."""
+    """The queues and limits that a key may use: exact names, and prefixes that end in `*`."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
-        self.patterns = tuple(sorted(set(patterns)))
+        self.stored = tuple(sorted(set(patterns)))
+        self.patterns, self.limits = split_scope(self.stored)
         self.allows = in_scope(self.patterns)
         """Whether a queue is in scope. Cluster-wide events have no queue, and are not."""
         digest = blake2b(" ".join(self.patterns).encode(), digest_size=12).hexdigest()
@@ -46,6 +50,18 @@ class QueueScope:
             raise PermissionDenied(
                 f"{prefix}queue: this API key may not use queue {messages.clip(queue, 80)!r};"
                 f" it is limited to {', '.join(self.patterns)}"
+            )
+
+    def allows_limit(self, name: str) -> bool:
+        """Return whether the key was given a limit."""
+        return bool(self.limits) and in_scope(self.limits)(name)
+
+    def require_limit(self, name: str, field: str) -> None:
+        """Raise PermissionDenied unless the key was given a limit, whether or not it exists."""
+        if not self.allows_limit(name):
+            raise PermissionDenied(
+                f"{field}: this API key may not use limit {messages.clip(name, 80)!r}; it was"
+                f" given {', '.join(self.limits) or 'no limits'}"
             )
 
     def confine(self, job: messages.NewJob, prefix: str, header_key: str = "") -> messages.NewJob:
@@ -109,6 +125,29 @@ class ScopedCall:
         """Raise PermissionDenied if the field `{prefix}queue` names a queue that it may not use."""
         if self.scope is not None and queue is not None:
             self.scope.require(queue, prefix)
+
+    def may_use_limit(self, name: str) -> bool:
+        """Return whether the caller may use and see a named limit."""
+        return self.scope is None or self.scope.allows_limit(name)
+
+    def require_limit(self, name: str, field: str) -> None:
+        """Raise PermissionDenied if a field names a limit that the caller may not use."""
+        if self.scope is not None:
+            self.scope.require_limit(name, field)
+
+    def has_limits_of(self, options: Options | None) -> bool:
+        """Return whether the caller was given every named limit of a job and of its steps."""
+        if self.scope is None or options is None:
+            return True
+        if options.workflow is not None:
+            steps = decode_steps(options.workflow.steps)
+            return all(map(self.has_limits_of, [step.job.options for step in steps]))
+        return all(map(self.scope.allows_limit, [use.limit for use in options.limits]))
+
+    def require_limits_of(self, job: Job | None) -> None:
+        """Raise PermissionDenied if changing or running a job would use or drop others' limits."""
+        if job is not None and not self.has_limits_of(job.options):
+            raise PermissionDenied(f"job {job.id} {FOREIGN_LIMIT}")
 
     def job(self, job_id: int) -> Job | None:
         """Return a job, or None if it does not exist or is hidden from the caller."""

@@ -66,7 +66,7 @@ PAGES = {
     "workflows": Page(
         "Workflows", {CLIENT: "Workflow Step SyncWorkflowRun WorkflowRun WorkflowFailed"}
     ),
-    "limits": Page("Limits", {CLIENT: "Limit LimitUse"}),
+    "limits": Page("Limits", {CLIENT: "Limit LimitUse LimitView LimitWait"}),
     "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
     "notifications": Page(
         "Notifications",

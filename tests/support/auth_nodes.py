@@ -117,6 +117,7 @@ def sample(endpoint, ids):
         "putNotificationRule": notification_rule(queue),
         "findUnusedValues": {"prefixes": []},
         "useStore": {"store": "/values", "ids": ["0" * 32], "users": [{"queue": queue}]},
+        "holdLimit": {"delay_ms": 1},
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},
@@ -133,7 +134,8 @@ def sample(endpoint, ids):
     }
     matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
     body = matching[0] if matching else {} if endpoint.body else None
-    path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), endpoint.path)
+    path = endpoint.path.replace("limits/{name}", "limits/{limit}")
+    path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query
     return endpoint.method, path + query, body

@@ -52,6 +52,11 @@ def _parse_expiry(ctx: click.Context, param: click.Parameter, text: str | None) 
     " Default: all queues.",
     to="queues",
 )
+@repeatable(
+    "--limit PATTERN",
+    "With --queue: let the key use this named limit, or a prefix. Repeatable. Default: none.",
+    to="limits",
+)
 @option(
     "--expires WHEN",
     "A duration (90d), a date (2030-01-01, at 00:00 UTC) or a timestamp with an offset."
@@ -64,11 +69,12 @@ def create(
     /,
     name: str,
     roles: tuple[ApiKeyRole, ...],
-    queues: tuple[str, ...],
     expires: dict[str, Any],
+    **scope: tuple[str, ...],
 ) -> None:
     """Create an API key and print it once. Only the key goes to standard output."""
-    created = cli.call(lambda client: client.create_api_key(name, roles, queues=queues, **expires))
+    options = scope | expires
+    created = cli.call(lambda client: client.create_api_key(name, roles, **options))
     cli.show(created, lambda _: str(created.key))
     if not cli.as_json:
         output.note(f"{_format_details(created)}\n{_SHOWN_ONCE}")
@@ -127,6 +133,7 @@ def _format_details(key: ApiKeyView) -> str:
         ("name", key.name),
         ("roles", ", ".join(key.roles)),
         ("queues", ", ".join(key.queues) or "all"),
+        ("limits", ", ".join(key.limits)),
         ("state", key.state),
         ("expires", key.expires_at or "never"),
         ("revoked", key.revoked_at),

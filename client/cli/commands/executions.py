@@ -121,6 +121,7 @@ def executions_table(view: ExecutionView) -> output.Row:
         "due": _due_at(view),
         "attempts": f"{attempts_begun(view)}/{view.max_attempts}",
         "reason": view.reason
+        or "; ".join(wait.text for wait in view.waiting_for_limits)
         or describe_waits(view.waiting_for)
         or running_progress(view)
         or (view.attempts[-1].message if view.attempts else None),
@@ -136,6 +137,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         *describe_payload(payload),
         ("state", _state(view)),
         ("waiting for", describe_waits(view.waiting_for)),
+        *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("paused since", view.paused and view.paused.since_at),
         ("pause reason", view.paused and view.paused.reason),
         ("called by", view.parent_id),

@@ -39,6 +39,7 @@ from timeball.client.cli.options.job import (
     describe_key,
     job_options,
     key_options,
+    limits_option,
 )
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
 from timeball.client.cli.options.schedule import describe, details, schedule_options
@@ -97,6 +98,7 @@ def job() -> None:
     "Jobs with the same key share the queue's --max-concurrency-per-key limit.",
     default="",
 )
+@limits_option
 @job_options
 @with_client
 def create(

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import click
-from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
@@ -14,48 +12,14 @@ from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.health import queue_state
 from timeball.client.cli.options import only_given, option
-from timeball.client.cli.options.types import DURATION, SIZE, Parsed, format_duration
-from timeball.client.messages import QueueDetails, RateLimit
-
-NONE = "none"
-"""The option value that removes a limit."""
+from timeball.client.cli.options.rates import CONCURRENCY, format_rate, or_none, rate_options
+from timeball.client.cli.options.types import DURATION, SIZE, format_duration
+from timeball.client.messages import QueueDetails
 
 
 @click.group()
 def queue() -> None:
     """Inspect, pause, drain and limit queues."""
-
-
-def _or_none(kind: click.ParamType[int], name: str = "") -> Parsed[int]:
-    """Return the type of a positive value of another type, or "none", which converts to 0."""
-
-    def parse(text: str) -> int:
-        if text == NONE:
-            return 0
-        try:
-            if converted := kind(text):
-                return converted
-            problem = "must be more than 0"
-        except click.BadParameter as error:
-            problem = error.message.removesuffix(".")
-        raise ValueError(f"{problem}; to remove the limit, give {NONE!r}")
-
-    return Parsed(f"{name or kind.name}|{NONE}", parse)
-
-
-def _parse_rate(text: str) -> RateLimit:
-    """Parse a rate such as 100/1s, or "none", which converts to a rate of 0 executions."""
-    if text == NONE:
-        return _NO_RATE
-    number, slash, length = text.partition("/")
-    if not slash or re.fullmatch(r"[1-9][0-9]{0,6}", number) is None:
-        raise ValueError(f"expected a rate such as 100/1s or 5/1m, or {NONE!r}, got {text!r}")
-    length = f"1{length}" if length.isalpha() else length  # 100/s
-    return RateLimit(executions=int(number), per_ms=DURATION.parse(length))
-
-
-_NO_RATE = RateLimit(executions=0)
-_CONCURRENCY = _or_none(click.IntRange(1, 1_000_000), "number")
 
 
 @queue.command("list")
@@ -113,44 +77,35 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
 @option(
     "--max-concurrency",
     "Maximum number of executions running at once, across all workers.",
-    _CONCURRENCY,
+    CONCURRENCY,
 )
 @option(
     "--max-concurrency-per-key",
     "Maximum number of executions running at once for each concurrency key.",
-    _CONCURRENCY,
+    CONCURRENCY,
 )
-@option(
-    "--rate",
-    "The most jobs that start in any period, such as 100/1s or 5/1m.",
-    Parsed("count/duration|none", _parse_rate),
-)
-@option(
-    "--burst",
-    "Makes --rate an average, with up to this many jobs at once after an idle period.",
-    click.IntRange(1, 1_000_000),
-)
+@rate_options
 @option(
     "--max-pending",
     "Quota of waiting executions. Default: a share of the cluster's limit.",
-    _or_none(click.IntRange(1, 10**12)),
+    or_none(click.IntRange(1, 10**12)),
 )
 @option(
     "--max-size",
     "Quota of memory for unfinished jobs, such as 200MB. Default: a share of the budget.",
-    _or_none(SIZE),
+    or_none(SIZE),
     to="max_bytes",
 )
 @option(
     "--archive-keep",
     "How long finished executions are archived, such as 30d. Default: the nodes' setting.",
-    _or_none(DURATION),
+    or_none(DURATION),
     to="archive_keep_ms",
 )
 @option(
     "--archive-max-size",
     "Maximum space for finished executions in each node's archive, such as 500MB.",
-    _or_none(SIZE),
+    or_none(SIZE),
     to="archive_max_bytes",
 )
 @_if_version
@@ -159,8 +114,7 @@ def set_limits(
     cli: CliContext,
     /,
     name: str,
-    rate: RateLimit | None,
-    burst: int | None,
+    rate: dict[str, Any],
     if_version: int | None,
     **limits: Any,
 ) -> None:
@@ -169,11 +123,7 @@ def set_limits(
     The value "none" removes a limit. Omitted limits are unchanged. A limit that an app declares
     keeps the new value until the declared one changes.
     """
-    if burst is not None and (rate is None or rate is _NO_RATE):
-        raise click.UsageError("--burst requires a --rate other than 'none'")
-    given: dict[str, Any] = {field: value or None for field, value in only_given(limits).items()}
-    if rate is not None:
-        given["rate_limit"] = None if rate is _NO_RATE else replace(rate, burst=burst)
+    given = {field: value or None for field, value in only_given(limits).items()} | rate
     if not given:
         raise click.UsageError(
             "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "
@@ -182,13 +132,6 @@ def set_limits(
     cli.run(
         lambda client: client.update_queue(name, if_version=if_version, **given), _format_details
     )
-
-
-def _rate(limit: RateLimit | None) -> str | None:
-    if limit is None:
-        return None
-    rate = f"{limit.executions}/{format_duration(limit.per_ms)}"
-    return rate if limit.burst is None else f"{rate}, burst {limit.burst}"
 
 
 def _unserved(view: QueueDetails) -> list[str]:
@@ -202,7 +145,7 @@ def _format_details(view: QueueDetails) -> str:
         ("why jobs wait", view.wait_reason and view.wait_reason.text),
         ("max concurrency", view.max_concurrency),
         ("max concurrency per key", view.max_concurrency_per_key),
-        ("rate limit", _rate(view.rate_limit)),
+        ("rate limit", format_rate(view.rate_limit)),
         ("max pending", view.max_pending),
         ("max bytes", view.max_bytes),
         ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
@@ -218,6 +161,7 @@ def _format_details(view: QueueDetails) -> str:
         ("used bytes", view.used_bytes),
         ("open claims", view.waiting_claims),
         ("held back by", ", ".join(view.held_back_by or ()) or None),
+        ("waiting for limits", view.waiting_for_limits or None),
         ("waiting for a worker", _unserved(view)),
     )
 
@@ -237,7 +181,7 @@ def _table(view: QueueDetails) -> output.Row:
         "open claims": view.waiting_claims,
         "concurrency": view.max_concurrency,
         "per key": view.max_concurrency_per_key,
-        "rate": _rate(view.rate_limit),
+        "rate": format_rate(view.rate_limit),
         "version": view.version,
         "suspended": view.suspended,
     }

@@ -8,6 +8,7 @@ import click
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
+from timeball.client.api.queues import subject_of
 from timeball.client.cli import output
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
@@ -158,11 +159,11 @@ def declare(
     dry_run: bool,
     queues: tuple[str, ...] = (),
 ) -> None:
-    """Make the cluster's periodic jobs and queue limits match what these modules declare, now.
+    """Make the cluster's periodic jobs and limits match what these modules declare, now.
 
     Workers declare these themselves, but never remove one, and wait before they return to an
     earlier version. This command does both. It also undoes edits and cancellations, but not pauses.
-    Changing a queue's limits needs the role `admin`.
+    Changing a limit needs the role `admin`.
     """
 
     async def send(client: Client) -> list[DeclarationResult]:
@@ -177,8 +178,8 @@ def declare(
         request = queue_declarations(application.tasks, application.modules, only_used=False)
         others = sorted({*request.others, *queues} - {each.queue for each in request.queues})
         request = replace(request, others=tuple(others), force=True, prune=prune, dry_run=dry_run)
-        results = await client.declare_queues(request) if request.apps else []
-        return [replace(each, name=f"queue {each.name}") for each in results]
+        results = await client.declare_queues(request) if request.apps or request.limits else []
+        return [replace(each, name=subject_of(each)) for each in results]
 
     with exit_on_error(WorkerStartError):
         application = discover(modules, allow_empty=True)

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import click
 
 from timeball.client.cli.options import duration_option, option, option_group, repeatable
-from timeball.client.cli.options.types import TIMESTAMP, format_duration
-from timeball.client.messages import Debounce, Idempotency, JobView, KeyScope, KeyUntil, OnDuplicate
+from timeball.client.cli.options.types import TIMESTAMP, Parsed, format_duration
+from timeball.client.limits import Limit
+from timeball.client.messages import (
+    Debounce,
+    Idempotency,
+    JobView,
+    KeyScope,
+    KeyUntil,
+    LimitUse,
+    OnDuplicate,
+)
 
 _OPTIONS = (
     repeatable("--requires TAG", "Deliver only to workers that have this tag."),
@@ -31,11 +41,32 @@ job_options = option_group("options", _OPTIONS)
 """Adds the requirement, tag and expiry options. Those given are passed as `options`."""
 
 
+def _parse_limit(text: str) -> LimitUse:
+    found = re.fullmatch(r"([^=*]+)(?:\*([0-9]{1,9}))?(?:=(.*))?", text, re.DOTALL)
+    if found is None:
+        raise ValueError(f"expected a limit such as tenant=acme or tokens*500, got {text!r}")
+    return Limit(found[1]).cost(int(found[2] or 1)).key(found[3]).use()
+
+
+limits_option = repeatable(
+    "--limit",
+    "Start only when this named limit allows it, as in tenant=acme or 'tokens*500'.",
+    Parsed("name[*cost][=key]", _parse_limit),
+    to="limits",
+)
+
+
+def _format_limit(use: LimitUse) -> str:
+    return use.name + (f"*{use.cost}" if use.cost > 1 else "") + (use.key and f"={use.key}")
+
+
 def describe_job_options(view: JobView) -> list[tuple[str, object]]:
     """Return a job's optional settings as (name, value) pairs."""
     after_ms = view.expires_after_ms
     return [
         ("concurrency key", view.concurrency_key),
+        ("limits", list(map(_format_limit, view.limits))),
+        *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("requires", list(view.requires)),
         ("tags", list(view.tags)),
         ("expires at", view.expires_at),

@@ -136,6 +136,8 @@ def _key(key: str) -> str:
 
 
 def _value(value: object) -> str:
+    if isinstance(value, messages.LimitUse):
+        value = msgspec.to_builtins(value)
     if isinstance(value, dict):
         pairs = ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items())
         return f"{{ {pairs} }}" if pairs else "{}"

@@ -34,6 +34,7 @@ from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.schedules import describe_timetable, render_fires
 from timeball.cluster.services.node import HOLD_S, Services
+from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
@@ -127,6 +128,8 @@ class CodeReconciler:
         """Return why the caller may not put the job, or ""."""
         if not self._call.may(permissions.SUBMIT):
             return "this API key needs the role `submit` to create or change a job"
+        if job is not None and not self._call.has_limits_of(job.options):
+            return f"its job {FOREIGN_LIMIT}"
         if job is not None and not (self._body.force or owner_of(job)):
             return "a job of this name exists that was not declared in code"
         return ""

@@ -1,4 +1,4 @@
-"""Reconciles the queue limits that code declares, by the rules for its jobs (see `code`).
+"""Reconciles the queues and named limits that code declares, by the rules for jobs (see `code`).
 
 Another app's declaration withstands a different one for as long as it is held.
 """
@@ -13,11 +13,13 @@ from timeball.client.messages import DeclarationResult
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.services.limits import overridden_settings
 from timeball.cluster.services.node import HOLD_S
-from timeball.cluster.services.queues import stored_rate
+from timeball.cluster.services.queues import queue_rate, stored_rate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
-from timeball.cluster.state.schema.operations import Audited, DeclareQueue
+from timeball.cluster.state.schema.named_limits import Allowance, LimitDefinition
+from timeball.cluster.state.schema.operations import Audited, DeclareLimit, DeclareQueue
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import (
     ACTIVE,
@@ -32,14 +34,15 @@ _UNTIL_RELEASED = (
 )
 _REFUSALS = {
     ChangeStatus.OTHER_VERSION: "other limits were declared at the same time",
-    ChangeStatus.FULL: "the cluster has reached its limit of queues with settings",
+    ChangeStatus.FULL: "the cluster has reached its limit of queues with settings, or of limits",
+    ChangeStatus.NO_MEMORY: "the memory budget is full",
     ChangeStatus.INVALID: "a limit is out of range",
 }
 
 
 @endpoints.post(
     "/v1/queues",
-    summary="Declare the queue limits of a program's code",
+    summary="Declare the queue limits and named limits of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.QueueDeclarations,
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each queue.")},
@@ -69,13 +72,16 @@ async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
         else:
             detail = f"app {known.app!r} no longer declares it, but its limits still apply"
             results.append(DeclarationResult(queue, "undeclared", detail=detail))
+    if body.limits is not msgspec.UNSET:
+        results += [await _declare_limit(call, body, one) for one in body.limits]
+        results += _undeclared_limits(call, body.apps, {one.name for one in body.limits})
     return messages.SchedulesDeclared(results)
 
 
 def _parse(call: ApiCall, limits: messages.QueueSettings) -> QueueSettings:
     fields = msgspec.to_builtins(limits)
     if rate := limits.rate_limit:
-        fields["rate_limit"] = stored_rate(rate, call.services.state.level)
+        fields["rate_limit"] = queue_rate(rate, call.services.state.level)
     return QueueSettings(**fields)
 
 
@@ -95,12 +101,10 @@ async def _declare(
             return DeclarationResult(queue, "unchanged", detail=detail)
     elif holds.is_held(hold) and not body.force:
         if known.app == app and limits in known.superseded:
-            detail = f"a later deploy has changed its limits; {_UNTIL_RELEASED}"
-            return DeclarationResult(queue, "superseded", detail=detail)
+            return _superseded(queue)
         if known.app != app and known.has_limits:
-            detail = f"app {known.app!r} declares other limits; {_UNTIL_RELEASED}"
-            return DeclarationResult(queue, "refused", detail=detail)
-    if obstacle := _obstacle(call):
+            return _contested(queue, known.app)
+    if obstacle := _obstacle(call, feature_levels.DECLARED_QUEUES, "0.12"):
         return DeclarationResult(queue, "refused", detail=obstacle)
     if not body.dry_run:
         holds.confirm(hold)  # first, so that no other request finds it abandoned
@@ -114,10 +118,67 @@ async def _declare(
     return DeclarationResult(queue, "changed" if known.has_limits else "created")
 
 
-def _obstacle(call: ApiCall) -> str:
+async def _declare_limit(
+    call: ApiCall, body: messages.QueueDeclarations, declared: messages.DeclaredLimit
+) -> DeclarationResult:
+    services, name, subject = call.services, declared.name, f"limit {declared.name}"
+    if not call.may_use_limit(name):
+        return DeclarationResult(subject, "refused", detail="this API key was not given it")
+    state, holds = services.state, services.declaration_holds
+    rate = declared.rate_limit and stored_rate(declared.rate_limit, state.level)
+    allowance = Allowance(declared.max_concurrency or 0, rate)
+    known = state.limits.definitions.get(name) or LimitDefinition(name)
+    if allowance == known.declared:
+        if not body.dry_run:
+            holds.confirm(subject)
+        names = overridden_settings(known.override)
+        if not (names and body.force):
+            detail = f"an operator has changed {', '.join(names)}" if names else ""
+            return DeclarationResult(subject, "unchanged", detail=detail)
+    elif known.declared is not None and holds.is_held(subject) and not body.force:
+        if known.app != declared.app:
+            return _contested(subject, known.app)
+        if allowance in known.superseded:
+            return _superseded(subject)
+    if obstacle := _obstacle(call, feature_levels.NAMED_LIMITS, "0.15"):
+        return DeclarationResult(subject, "refused", detail=obstacle)
+    if not body.dry_run:
+        holds.confirm(subject)
+        declare = DeclareLimit(name, declared.app, allowance, known.declared, body.force)
+        audited = Audited(call.key_name, "declareQueues", name, "", declare)
+        status = await services.propose(audited if call.key_name else declare)
+        if status in _REFUSALS:
+            return DeclarationResult(subject, "refused", detail=_REFUSALS[status])
+    return DeclarationResult(subject, "created" if known.declared is None else "changed")
+
+
+def _undeclared_limits(
+    call: ApiCall, apps: tuple[str, ...], declared: set[str]
+) -> list[DeclarationResult]:
+    """A prune deletes none: jobs may still name them, and their keys' settings would be lost."""
+    return [
+        DeclarationResult(
+            f"limit {name}", "undeclared", detail=f"app {app!r} no longer declares it"
+        )
+        for name, known in call.services.state.limits.definitions.items()
+        if (app := known.app) in apps and name not in declared and call.may_use_limit(name)
+    ]
+
+
+def _superseded(subject: str) -> DeclarationResult:
+    detail = f"a later deploy has changed its limits; {_UNTIL_RELEASED}"
+    return DeclarationResult(subject, "superseded", detail=detail)
+
+
+def _contested(subject: str, app: str) -> DeclarationResult:
+    detail = f"app {app!r} declares other limits; {_UNTIL_RELEASED}"
+    return DeclarationResult(subject, "refused", detail=detail)
+
+
+def _obstacle(call: ApiCall, level: int, release: str) -> str:
     """Return why the caller cannot change a declaration now, or ""."""
-    if call.services.state.level < feature_levels.DECLARED_QUEUES:
-        return "its limits are not applied until all nodes run release 0.12 or later"
+    if call.services.state.level < level:
+        return f"its limits are not applied until all nodes run release {release} or later"
     if not call.may(permissions.ADMIN):
         return (
             "its limits are not applied, because this API key lacks the role `admin`; run "

@@ -59,7 +59,7 @@ class Reconciler:
         self._call = call
         self._state = call.services.state
         # With a request id, a schedule without future times is reported instead of raised.
-        self.parser = JobParser(call.services, request_id="reconcile")
+        self.parser = JobParser(call, request_id="reconcile")
         self._created = reserved
         self._queues: dict[str, QueueCounts] = {}
         """The required tag sets of each queue, as they would be after the puts so far."""

@@ -261,7 +261,7 @@ def _parse_child(call: ApiCall, job: messages.NewJob | None) -> operations.NewJo
         if getattr(job, field) is not None:
             detail = "not allowed for a child, which its call creates exactly once"
             raise InvalidRequest.at(f"job.{field}", detail)
-    return parse_one_shot(call, JobParser(call.services), job, "job.").job
+    return parse_one_shot(call, JobParser(call), job, "job.").job
 
 
 def _inheriting(child: operations.NewJob, parent: Execution) -> operations.NewJob:

@@ -18,7 +18,7 @@ from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels, limits
-from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
+from timeball.cluster.state.schema.api_keys import LIMIT_GRANT, ROLES, ApiKey, split_scope
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
 from timeball.cluster.wire.query import CURSOR, LIMIT
@@ -41,6 +41,8 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     services = call.services
     body: messages.NewApiKey = call.body()
     services.require_level(feature_levels.API_KEYS, "managing API keys")
+    if body.limits:
+        services.require_level(feature_levels.NAMED_LIMITS, "giving limits to an API key")
     secret = generate_key() if body.sha256 is None else None
     digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
     write = Write(call, ApiKeyChanged)
@@ -101,6 +103,7 @@ async def get_identity(call: ApiCall) -> messages.Identity:
         key_name=call.key_name or None,
         roles=("admin",) if principal is None else tuple(sorted(principal.roles)),
         queues=call.patterns or (),
+        limits=() if call.scope is None else call.scope.limits,
     )
 
 
@@ -158,8 +161,21 @@ def _parse_key(body: messages.NewApiKey, digest: bytes, now_ms: int) -> ApiKey:
                 f" {messages.clip(pattern, 80)!r}; to allow all queues, give none",
             )
     roles = tuple(role for role in ROLES if role in body.roles)
-    queues = tuple(sorted(set(body.queues)))
-    return ApiKey(body.name, digest, roles, queues, _parse_expiry(body, now_ms))
+    scope = tuple(sorted({*body.queues, *_parse_limits(body)}))
+    return ApiKey(body.name, digest, roles, scope, _parse_expiry(body, now_ms))
+
+
+def _parse_limits(body: messages.NewApiKey) -> list[str]:
+    if body.limits and not body.queues:
+        raise InvalidRequest.at("limits", "needs `queues`: a key for all queues has all limits")
+    if len(body.queues) + len(body.limits) > messages.MAX_QUEUE_PATTERNS:
+        detail = f"at most {messages.MAX_QUEUE_PATTERNS} together with `queues`: use prefixes"
+        raise InvalidRequest.at("limits", detail)
+    for index, pattern in enumerate(body.limits):
+        if re.match(messages.QUEUE_PATTERN, pattern) is None:
+            detail = "expected a limit's name, or a prefix such as 'acme-*'"
+            raise InvalidRequest.at(f"limits[{index}]", detail)
+    return [LIMIT_GRANT + pattern for pattern in body.limits]
 
 
 def _parse_expiry(body: messages.NewApiKey, now_ms: int) -> int:
@@ -186,10 +202,12 @@ def _render(key: ApiKey, now_ms: int) -> messages.ApiKeyView:
     state: messages.ApiKeyState = "active"
     if not key.is_active(now_ms):
         state = "revoked" if key.revoked_ms else "expired"
+    queues, given_limits = split_scope(key.queues)
     return messages.ApiKeyView(
         name=key.name,
         roles=key.roles,
-        queues=key.queues,
+        queues=queues,
+        limits=given_limits,
         state=state,
         created_at=render_optional(key.created_ms),
         expires_at=render_optional(key.expires_ms),

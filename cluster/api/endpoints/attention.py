@@ -99,6 +99,18 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     ]
 
 
+def _check_limits(call: ApiCall) -> Iterator[Finding]:
+    """Report the named limits that jobs wait for, and that nothing has declared."""
+    for name, count in call.services.dispatcher.waiting_by_limit().items():
+        if (
+            count
+            and name not in call.services.state.limits.definitions
+            and call.may_use_limit(name)
+        ):
+            detail = f"Due jobs that wait for it: {count:,}. Start a worker of the app that has it."
+            yield Finding("critical", f"Limit {name} is not declared", detail, "limits", name)
+
+
 def _check_stores(call: ApiCall) -> Iterator[Finding]:
     """Report the object stores that workers cannot use. Only the leader hears of them."""
     for store, errors in call.services.dispatcher.failing_stores().items():

@@ -54,6 +54,7 @@ _EXPLANATIONS: Final = {
     obstacles.EXPIRED: "They have expired.",
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
     obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
+    obstacles.FOREIGN_LIMIT: "They have a named limit that this API key was not given.",
     obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
     obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
@@ -217,7 +218,7 @@ def _find(call: ApiCall, action_id: int) -> bulk.BulkAction:
 def _may_see(call: ApiCall, action: bulk.BulkAction) -> bool:
     """A key that is limited to queues sees the actions that cannot reach beyond them."""
     scope, request = call.scope, action.request
-    if scope is None or tuple(scope.patterns) == request.scope:
+    if scope is None or scope.stored == request.scope:
         return True
     return scope.allows(request.queue) and scope.allows(request.to_queue or request.queue)
 
@@ -294,7 +295,7 @@ def _parse_request(
         body.to_queue or "",
         kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
         call.key_name,
-        call.patterns or (),
+        () if call.scope is None else call.scope.stored,
         -1 if expected is None else expected,
     )
 

@@ -27,6 +27,7 @@ from timeball.cluster.history.lookups import (
     with_archived,
 )
 from timeball.cluster.search.summaries import summarize
+from timeball.cluster.services.limits import limit_waits
 from timeball.cluster.state.model.records import Execution, Job, payload_of
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.wire.ids import (
@@ -257,6 +258,8 @@ def render_execution(call: ApiCall, execution: Execution, now_ms: int) -> messag
     job_id = execution.job.id
     step = call.services.state.workflows.steps_by_job.get(job_id)
     view = execution_view(call, execution, call.request.response_format, now_ms, step)
+    if waits := limit_waits(call, execution):
+        view = replace(view, waiting_for_limits=waits)
     if call.archived_steps is not None and job_id in call.archived_steps:
         workflow_id, name = call.archived_steps[job_id]
         return replace(view, workflow_id=encode_workflow_id(workflow_id), step=name)

@@ -32,6 +32,7 @@ from timeball.cluster.api.parsing.job_changes import (
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
+from timeball.cluster.api.parsing.limits import KEPT_LIMITS
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
@@ -119,7 +120,7 @@ async def _put(
     job = call.named_job(name)
     if job is None:
         require_own_name(call, name, body.queue)
-    new = parse_put(JobParser(call.services), body, workflow, job).job
+    new = parse_put(JobParser(call), body, workflow, job).job
     return await write.propose(operations.PutJob(name, new, only_new))
 
 
@@ -135,7 +136,7 @@ async def _replace(
         job = call.named_job(name)
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
-    new = parse_put(JobParser(call.services), body, workflow, job).job
+    new = parse_put(JobParser(call), body, workflow, job).job
     require_same_keys(call, job, new)
     version = condition.version_of(job, named=True)
     if version is None:
@@ -172,6 +173,7 @@ async def update_job(call: ApiCall) -> HandlerResult:
 
     async def attempt() -> Changed:
         job = await call.find_job()
+        call.require_limits_of(job)
         check_update(body, job)
         change = _parse_change(body, job, services)
         version = 0 if condition is None else condition.version_of(job)
@@ -312,6 +314,7 @@ async def pause_job(call: ApiCall) -> HandlerResult:
 async def resume_job(call: ApiCall) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.ResumeRequest = call.body()
+    call.require_limits_of(call.job(parse_job_id(call.request)))
     operation = operations.ResumeJob(
         call.accessible_id(parse_job_id(call.request)), body.missed == "catch_up"
     )
@@ -397,9 +400,11 @@ def _render_change(
         queue = body.queue if isinstance(body, messages.JobPut) else ""
         raise change_error(changed, call.request, job, queue)
     fires = [] if job is None else render_fires(job, call.services.now_ms())
-    message = messages.JobChanged(
-        status, str(changed.job), changed.version, fires, warnings_for(body)
-    )
+    warnings = warnings_for(body)
+    has_payload = isinstance(body, messages.JobUpdate) and body.payload is not msgspec.UNSET
+    if has_payload and job is not None and job.options.limits:
+        warnings.append(KEPT_LIMITS)
+    message = messages.JobChanged(status, str(changed.job), changed.version, fires, warnings)
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":
         return HandlerResult(message, 201, {"ETag": etag, "Location": f"/v1/jobs/{changed.job}"})

@@ -38,6 +38,7 @@ from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.api.workflows.scheduled import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.limits import limit_waits
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema import feature_levels, operations
@@ -145,7 +146,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     key = parse_idempotency_key(request, body.idempotency_key)
     if call.scope is not None:
         body = call.scope.confine(body, "", key)
-    parser = JobParser(services, request_id, key, checksummed=True)
+    parser = JobParser(call, request_id, key, checksummed=True)
     parsed = parser.build(body, "")
     return PendingCreate(call, request_id, parsed, parser.checksum)
 
@@ -181,7 +182,7 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
     services = call.services
     body: messages.NewJobs = call.body()
     request_id = call.scoped(parse_request_id(call.request, body.request_id))
-    parser = JobParser(services, request_id, checksummed=True)
+    parser = JobParser(call, request_id, checksummed=True)
     time_slice = services.time_slice
     batch = _PendingBatch()
     jobs: list[ParsedJob] = []
@@ -268,6 +269,9 @@ def _queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
     lacks: tuple[str, ...] = ()
     if job.queue not in services.state.served and _has_never_had_worker(services, job.queue):
         lacks = ("worker",)
+    for use in job.options.limits:
+        if use.limit not in services.state.limits.definitions:
+            lacks = (*lacks, f"limit {use.limit}")
     if job.options.concurrency_key:
         configured = services.state.configured.get(job.queue)
         if configured is None or not configured.settings.max_concurrency_per_key:
@@ -372,6 +376,7 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
     now_ms = services.now_ms()
     views = [
         job_view(
+            call,
             job,
             list(machine.executions_of(job)),
             machine.key_of(job),
@@ -427,9 +432,13 @@ async def get_named_job(call: ApiCall) -> HandlerResult:
 def _render_job(call: ApiCall, job: Job, executions: list[Execution], etag: str) -> HandlerResult:
     request, state = call.request, call.services.state
     now_ms = call.services.now_ms()
-    view = job_view(job, executions, state.key_of(job), request.response_format, now_ms)
+    view = job_view(call, job, executions, state.key_of(job), request.response_format, now_ms)
+    if waits := next(filter(None, [limit_waits(call, one) for one in executions]), None):
+        view = replace(view, waiting_for_limits=waits)
     if job.options.workflow is not None:
-        view = replace(view, steps=render_steps(job.options.workflow, request.response_format))
+        view = replace(
+            view, steps=render_steps(call, job.options.workflow, request.response_format)
+        )
     elif (
         job.options.debounce is not None
         and job.state is JobState.ACTIVE

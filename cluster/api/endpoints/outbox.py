@@ -134,6 +134,8 @@ def _require_scope(call: ApiCall, rows: list[messages.OutboxRow]) -> None:
             ):
                 if job is not None:
                     call.scope.require(job.queue, f"rows[{place}].")
+                for use in getattr(job, "limits", ()):
+                    call.require_limit(use.name, f"rows[{place}].limits")
 
 
 async def _parse(
@@ -147,7 +149,7 @@ async def _parse(
         return await parse_workflow(call, row.workflow, row.workflow.idempotency_key or "")
     assert row.job is not None
     job = row.job if call.scope is None else call.scope.confine(row.job, "")
-    return JobParser(call.services, row.key).build(job, "")
+    return JobParser(call, row.key).build(job, "")
 
 
 async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _ParsedChange:
@@ -165,7 +167,7 @@ async def _parse_change(call: ApiCall, change: messages.ScheduleChange) -> _Pars
     ):
         raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
     try:
-        new = None if put is None else parse_put(JobParser(services), put, workflow, job).job
+        new = None if put is None else parse_put(JobParser(call), put, workflow, job).job
     except Conflict as error:
         raise InvalidRequest(error.detail) from error
     job_id = change.seen_job_id

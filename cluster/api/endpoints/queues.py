@@ -22,7 +22,7 @@ from timeball.cluster.api.parsing.preconditions import (
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
-from timeball.cluster.services.queues import queue_details, queue_view, settings_of, stored_rate
+from timeball.cluster.services.queues import queue_details, queue_rate, queue_view, settings_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
@@ -192,7 +192,7 @@ def _parse_name(call: ApiCall) -> str:
 
 
 def _parse_rate(call: ApiCall, limit: messages.RateLimit | None) -> RateLimit:
-    return _NO_RATE if limit is None else stored_rate(limit, call.services.state.level)
+    return _NO_RATE if limit is None else queue_rate(limit, call.services.state.level)
 
 
 def _version_mismatch(name: str, version: int) -> PreconditionFailed:

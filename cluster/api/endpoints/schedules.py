@@ -248,7 +248,9 @@ def _schedule_view(call: ApiCall, job: Job, fires: int, outcomes: int) -> messag
     assert recurrence is not None
     executions = list(state.executions_of(job))
     form = call.request.response_format
-    view = job_view(job, executions, state.key_of(job), form, now_ms, fires=fires, listed=True)
+    view = job_view(
+        call, job, executions, state.key_of(job), form, now_ms, fires=fires, listed=True
+    )
     past = history_views(call, recurrence, executions, outcomes + 1, now_ms) if outcomes else []
     return messages.ScheduleView(
         job_id=view.job_id,

@@ -34,7 +34,8 @@ from timeball.cluster.api.errors import (
 )
 from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
-from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.parsing.limits import KEPT_LIMITS
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.problems import RETRY_MS
@@ -99,6 +100,7 @@ async def trigger_job(call: ApiCall) -> HandlerResult:
     call.body()  # it has no fields; this rejects any that are sent
     request_id = call.scoped(parse_request_id(request))
     job_id = parse_job_id(request)
+    call.require_limits_of(call.job(job_id))
     operation = operations.TriggerJob(call.accessible_id(job_id), request_id)
     triggered: Triggered = await call.propose(operation)
     status = _STATUSES.get(triggered.status)
@@ -174,6 +176,7 @@ async def _backfill(
     """Propose the range's nominal times, computing them again if the job changes meanwhile."""
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
+        call.require_limits_of(job)
         nominals = _nominal_times(job, start_ms, until_ms, call.request)
         version, archived = job.version, await _only_archived(call, job.id, nominals)
         rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in archived]
@@ -239,15 +242,19 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     body: messages.RerunRequest = call.body()
     request_id = call.scoped(parse_request_id(call.request))
     job = await _find_original(call)
+    call.require_limits_of(job)
     await services.time_slice.wait_for_turn()
     payload = _payload(job, body)
     await services.time_slice.wait_for_turn()
-    settings = render_settings(job, job.options)
+    settings = render_settings(call, job, job.options)
     settings["tags"] = tuple(tag for tag in job.options.tags if not tag.startswith(_OWN_TAGS))
     settings["task"] = "" if called_task(payload) else job.options.task
     copy = messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
-    parser = JobParser(services, request_id, checksummed=True)
-    pending = PendingCreate(call, request_id, parser.build(copy, ""), parser.checksum)
+    parser = JobParser(call, request_id, checksummed=True)
+    parsed = parser.build(copy, "")
+    if copy.limits and (body.args or body.remove or body.payload is not msgspec.UNSET):
+        parsed = ParsedJob(parsed.job, parsed.weight, False, None, [KEPT_LIMITS])
+    pending = PendingCreate(call, request_id, parsed, parser.checksum)
     await all_results([pending.promise])
     return pending.finish()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, NotFound, Overloaded, QueueDraining
+from timeball.client.errors import Conflict, NotFound, Overloaded, PermissionDenied, QueueDraining
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.codec import fingerprint
@@ -35,6 +35,7 @@ from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.writes import Write
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.history.letter_records import exclusive_letters, family_of
+from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
@@ -294,6 +295,9 @@ async def retry_workflow(call: ApiCall) -> messages.WorkflowChanged:
                 f"workflow {encode_workflow_id(workflow.id)} has left memory, so it can be read but"
                 " not retried: create it again"
             )
+        steps = (step for each in workflow.subgraphs.values() for step in each.graph.steps)
+        if call.scope is not None and not all(call.has_limits_of(x.job.options) for x in steps):
+            raise PermissionDenied(f"a step of this workflow {FOREIGN_LIMIT}")
         moved = letters_moved(call.services.state.counters)
         family = await family_of(call, workflow)
         retry = operations.RetryWorkflow(workflow.id, moved if family else 0, family)

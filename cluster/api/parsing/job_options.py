@@ -91,6 +91,7 @@ def weight_of_options(options: definitions.Options | None) -> int:
     texts = (options.concurrency_key, options.task, *options.requires, *options.tags)
     if options.debounce is not None:
         texts = (*texts, options.debounce.key, *options.debounce.per)
+    texts += tuple([f"{use.limit}{use.key}{use.cost}" for use in options.limits])
     return sum(4 * len(text) + 2 for text in texts)
 
 

@@ -20,6 +20,7 @@ from timeball.cluster.api.parsing.job_options import (
     parse_options,
     weight_of_options,
 )
+from timeball.cluster.api.parsing.limits import parse_uses
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
 from timeball.cluster.api.parsing.tasks import (
     TaskNamer,
@@ -30,7 +31,7 @@ from timeball.cluster.api.parsing.tasks import (
     without_headers,
     without_mark,
 )
-from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 
@@ -140,8 +141,10 @@ class JobParser:
     """
 
     def __init__(
-        self, services: Services, request_id: str = "", key: str = "", checksummed: bool = False
+        self, call: ScopedCall, request_id: str = "", key: str = "", checksummed: bool = False
     ) -> None:
+        services = call.services
+        self.call: Final = call
         self.checksum = 0
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
             self.checksum = extend_checksum(1, key) if key else 1
@@ -266,6 +269,8 @@ class JobParser:
             )
         if spec.deadline_ms:
             self._services.require_level(feature_levels.DEADLINES, "a deadline")
+        if spec.limits:
+            options = replace(options, limits=parse_uses(self.call, spec.limits, f"{prefix}limits"))
         if spec.debounce is not None:
             debounce = parse_debounce(spec, value, called, prefix)
             # Checked here, so that a follow-up fails only its attempt.

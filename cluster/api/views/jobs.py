@@ -16,6 +16,8 @@ from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, rende
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import masked_payload, outline_of
 from timeball.cluster.search.summaries import summarize
+from timeball.cluster.services.limits import visible_uses
+from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.records import (
     Execution,
@@ -53,6 +55,7 @@ def job_size(job: Job) -> int:
     """Estimate the size of the parts of a job's view that can be large."""
     options, timetable = job.options, job.timetable
     names = (*options.tags, *options.requires, *job.retry.non_retryable_errors)
+    names += tuple([use.limit + use.key for use in options.limits])
     size = len(job.payload) + sum([len(name) for name in names])
     if timetable is not None:
         for rule in timetable.rules:
@@ -64,6 +67,7 @@ def job_size(job: Job) -> int:
 
 
 def job_view(
+    call: ScopedCall,
     job: Job,
     executions: list[Execution],
     key: IdempotencyKey | None,
@@ -83,7 +87,7 @@ def job_view(
         name = execution_state(execution)
         counts[name] = counts.get(name, 0) + 1
     return messages.JobView(
-        **render_settings(job, options),
+        **render_settings(call, job, options),
         job_id=str(job.id),
         state=job_state(job),
         payload=render_value(_listed_payload(job.payload) if listed else job.payload, form),
@@ -162,7 +166,7 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
     return runs
 
 
-def render_settings(job: Job | NewJob, options: Options) -> dict[str, Any]:
+def render_settings(call: ScopedCall, job: Job | NewJob, options: Options) -> dict[str, Any]:
     """Return the settings that views, copies and steps share, as the API names them."""
     return {
         "queue": job.queue,
@@ -176,6 +180,7 @@ def render_settings(job: Job | NewJob, options: Options) -> dict[str, Any]:
         "expires_after_ms": options.expires_after_ms or None,
         "cleanup_timeout_ms": options.cleanup_timeout_ms or None,
         "hold_key": options.hold_key,
+        "limits": visible_uses(call, options.limits),
         "deadline_ms": options.deadline_ms or None,
     }
 

@@ -180,7 +180,7 @@ class _Builder:
 
     def __init__(self, call: ApiCall, count: int, hashed: bool, ignore_headers: bool) -> None:
         self._call = call
-        self._parser = JobParser(call.services)
+        self._parser = JobParser(call)
         self._hashed = hashed
         self._ignore_headers = ignore_headers
         self._places = [0] * count

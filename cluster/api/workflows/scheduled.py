@@ -35,6 +35,7 @@ _OF_STEPS = (
     "concurrency_key",
     "cleanup_timeout_ms",
     "hold_key",
+    "limits",
 )
 """The settings that have no meaning for an occurrence that no worker runs."""
 _NOT_WITH_STEPS = "has no effect on a job with `steps`: set it on the steps"
@@ -78,6 +79,7 @@ def parse_put(
     parser: JobParser, body: messages.JobPut, workflow: StoredWorkflow | None, job: Job | None
 ) -> ParsedJob:
     """Convert a put whose steps are `workflow`. `job` is the job that it replaces, if any."""
+    parser.call.require_limits_of(job)
     if job is not None and (workflow is None) != (job.options.workflow is None):
         detail = "a job cannot gain or lose its steps: cancel it and create it again"
         raise conflict_at("steps", detail)
@@ -98,13 +100,15 @@ def check_update(body: messages.JobUpdate, job: Job) -> None:
                 raise conflict_at(field, _NOT_WITH_STEPS)
 
 
-def render_steps(workflow: StoredWorkflow, form: Format) -> dict[str, messages.NewStep]:
+def render_steps(
+    call: ApiCall, workflow: StoredWorkflow, form: Format
+) -> dict[str, messages.NewStep]:
     """Render the steps, parents first. Putting them again changes nothing."""
     steps, rendered = decode_steps(workflow.steps), {}
     for step in steps:
         job = step.job
         rendered[step.name] = messages.NewStep(
-            **render_settings(job, job.options or NO_OPTIONS),
+            **render_settings(call, job, job.options or NO_OPTIONS),
             payload=None if job.payload == EMPTY else render_value(job.payload, form),
             schedule=messages.After(job.delay_ms) if job.delay_ms else None,
             retry=_DEFAULT_RETRY if job.retry is None else render_policy(job.retry),

@@ -36,6 +36,7 @@ SUSPENDED: Final = "suspended"
 PAUSED: Final = "paused"
 CLEANING_UP: Final = "cleaning_up"
 HANDLED: Final = "handled_by_parent"
+FOREIGN_LIMIT: Final = "foreign_limit"
 
 
 def obstacle(

@@ -12,6 +12,15 @@ DIGEST_BYTES = 32
 
 Scope = tuple[str, ...]
 """Queue names, and prefixes that end in `*`. Empty means all queues."""
+LIMIT_GRANT = "limit:"
+"""In the scope of an API key or a bulk action, it precedes a pattern of the limits that may be
+used. No queue's name contains a colon."""
+
+
+def split_scope(scope: Scope) -> tuple[Scope, Scope]:
+    """Return the patterns of the queues and those of the limits."""
+    queues = tuple(one for one in scope if not one.startswith(LIMIT_GRANT))
+    return queues, tuple(one.removeprefix(LIMIT_GRANT) for one in scope if one not in queues)
 
 
 @lru_cache(maxsize=256)

@@ -221,6 +221,8 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     retry = Retry(backoff="list", delays_ms=(0, 90_000), non_retryable_errors=("E",))
     client.put_job("all", schedule=union, retry=retry, tags=["managed-by:code", "x"], priority=9)
     client.put_job("named", schedule=Cron("@daily"), task="send", requires=["gpu"])
+    uses = [messages.LimitUse("tenant", 'a "b"', 3), messages.LimitUse("total")]
+    client.put_job("limited", schedule=Cron("@daily"), limits=uses)
     payloads = [
         {"z": {"nested": [1.5e300, True, {}]}, "a b": '\x7f\x1b"\\\n😀\u2028'},
         {"a": None},

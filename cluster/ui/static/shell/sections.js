@@ -6,6 +6,7 @@ import { ClusterPage } from "../pages/cluster/cluster.js";
 import { DeadLettersPage } from "../pages/dead-letters.js";
 import { ExecutionPage, JobPage } from "../pages/executions/execution.js";
 import { ExecutionsPage } from "../pages/executions/search.js";
+import { LimitPage, LimitsPage } from "../pages/limits/limits.js";
 import { NotificationsPage } from "../pages/notifications/rules.js";
 import { OverviewPage } from "../pages/overview/overview.js";
 import { QueuePage, QueuesPage } from "../pages/queues/queues.js";
@@ -31,6 +32,7 @@ import { WorkflowPage } from "../pages/workflows/workflow.js";
 export const SECTIONS = [
   { path: "", name: "Overview", icon: "overview", key: "o", list: OverviewPage },
   { path: "queues", name: "Queues", icon: "queues", key: "q", list: QueuesPage, detail: QueuePage },
+  { path: "limits", name: "Limits", icon: "limits", key: "l", list: LimitsPage, detail: LimitPage },
   {
     path: "schedules",
     name: "Schedules",

@@ -21,9 +21,12 @@ from timeball.client import (
     Debounce,
     Idempotency,
     InvalidRequest,
+    Limit,
+    LimitUse,
     NotFound,
     Outbox,
     PermissionDenied,
+    RateLimit,
     Retry,
     RowRefused,
     SyncClient,
@@ -330,3 +333,12 @@ def test_django_without_settings_has_no_outbox_for_a_worker():
     )
     variables = {k: v for k, v in os.environ.items() if k != "DJANGO_SETTINGS_MODULE"}
     assert subprocess.check_output([sys.executable, "-c", program], env=variables) == b"[]\n"
+
+
+def test_row_keeps_its_limits_and_is_refused_if_its_cost_can_never_fit(shop):
+    shop.client.set_limit("tenant", rate_limit=RateLimit(executions=5))
+    for number in (5, 6):
+        shop.commit(number, limits=[Limit("tenant").per("number").cost("number")])
+    shop.sender().send()
+    assert [job.limits for job in shop.client.jobs()] == [(LimitUse("tenant", "5", 5),)]
+    assert shop.states() == ["sent", "refused"]

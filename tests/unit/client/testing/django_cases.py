@@ -43,6 +43,7 @@ from timeball.client import (  # noqa: E402
     current_execution,
     current_sync_client,
 )
+from timeball.client.django import limited  # noqa: E402
 from timeball.client.django.outbox import outboxes  # noqa: E402
 from timeball.client.testing import (  # noqa: E402
     ImmediateCluster,
@@ -102,6 +103,12 @@ async def acount_later():
     before = await run.checkpoint("count", rows.count)
     await run.sleep("pause", 86_400_000)
     return [before, await rows.acount()]
+
+
+@django_task(takes_context=True)
+@limited(App("partner").limit("partner", max_concurrency=1).per("customer"))
+def sync_customer(context, customer):
+    return customer
 
 
 def add_row(name: str) -> None:
@@ -322,6 +329,13 @@ class InTransaction(TestCase):
         with RecordingCluster():
             view(hooked.enqueue, commit=True)
         assert seen == [1]
+
+    def test_django_task_has_its_named_limit(self):
+        with ImmediateCluster() as cluster:
+            result = sync_customer.enqueue(7)
+            result.refresh()
+            (job,) = cluster.client().jobs()
+        assert (result.return_value, job.limits[0].key) == (7, "7")
 
     def test_virtual(self):
         with SyncVirtualCluster(tasks=[app, wrapped, divide], patience_s=100) as cluster:

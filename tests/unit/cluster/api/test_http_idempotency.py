@@ -40,6 +40,7 @@ async def writes(api):
     paused = f"/v1/jobs/{await api.create(HOURLY)}"
     await api.request("POST", f"{paused}/pause")
     await api.request("POST", "/v1/queues/held/pause")
+    await api.request("PATCH", "/v1/limits/old", {"max_concurrency": 1})
     await api.request("POST", "/v1/workers/quiet/quiet")
     dead_letters(log, 30)
     listed = (await api.request("GET", "/v1/dead?limit=2")).body["executions"]
@@ -66,6 +67,8 @@ async def writes(api):
         "pause queue": ("POST", "/v1/queues/q/pause", None, {}),
         "drain queue": ("POST", "/v1/queues/q/drain", None, {}),
         "resume queue": ("POST", "/v1/queues/held/resume", None, {}),
+        "patch limit": ("PATCH", "/v1/limits/new", {"max_concurrency": 2}, {}),
+        "delete limit": ("DELETE", "/v1/limits/old", None, {}),
         "quiet worker": ("POST", "/v1/workers/w/quiet", None, {}),
         "terminate worker": ("POST", "/v1/workers/w/terminate", None, {}),
         "resume worker": ("POST", "/v1/workers/quiet/resume", None, {}),
@@ -119,6 +122,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         # A repeat finds the members and the leader as it wants them.
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
+        "/v1/limits/{name}/hold",  # a repeat finds it held
         "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect

@@ -46,6 +46,11 @@ function keyTable(keys) {
     { title: "State", cell: (key) => badge(key.state) },
     { title: "Roles", cell: (key) => tags(key.roles) },
     { title: "Queues", kind: "fill optional", cell: (key) => tags(key.queues) ?? "All" },
+    keys.some((key) => key.limits?.length) && {
+      title: "Limits",
+      kind: "optional",
+      cell: (key) => (key.queues.length ? tags(key.limits) : "All"),
+    },
     {
       title: "Created",
       kind: "optional",
@@ -66,6 +71,7 @@ function createDialog() {
       name: values.name,
       roles,
       queues: splitList(values.queues),
+      ...(values.limits && { limits: splitList(values.limits) }),
       expires_after_ms: values.days ? Number(values.days) * DAY : null,
     });
     const warning = notice(
@@ -85,6 +91,7 @@ function createDialog() {
         ${Object.entries(ROLES).map(([role, text]) => checkbox(text, role, role === "read"))}
       </fieldset>
       ${field("Queues", "queues", "", { placeholder: "All", hint: "Names or prefixes, such as: mail, billing-*" })}
+      ${field("Named limits", "limits", "", { hint: "Those that a key for some queues may use, such as: tenant, acme-*" })}
       ${field("Expires after (days)", "days", "", { type: "number", min: 1, placeholder: "Never" })}`,
   );
 }

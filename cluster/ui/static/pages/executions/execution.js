@@ -11,6 +11,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
+import { limitLinks } from "../limits/limits.js";
 import { getQueue } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
@@ -111,6 +112,7 @@ function summary(execution, job) {
     ["Idempotency key", job?.idempotency_key],
     ["Partition key", job?.partition_key],
     ["Concurrency key", job?.concurrency_key],
+    ["Limits", limitLinks(job?.limits)],
     ["Requires", tags(job?.requires)],
     ["Tags", tags(job?.tags)],
   ]);
@@ -142,8 +144,10 @@ function pausing({ since_at, reason }, waits) {
 }
 
 /** @param {{execution: Api.ExecutionView}} props */
-function Waiting({ execution: { queue, due, due_at, state, waiting_for } }) {
+function Waiting({ execution }) {
+  const { queue, due, due_at, state, waiting_for, waiting_for_limits: limits } = execution;
   const { data } = usePoll(async () => (due && can("read") ? getQueue(queue) : null), [due]);
+  if (limits?.length) return notice("warning", limits.map(({ text }) => `${text}.`).join(" "));
   if (waiting_for && !due) return notice("info", waitList(waiting_for));
   if (!due)
     return notice(

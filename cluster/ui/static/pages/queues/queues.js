@@ -141,6 +141,10 @@ function queueDetails(queue) {
         ["Waiting", waiting],
         ["Suspended", queue.suspended ? suspended : null],
         ["Due", due],
+        [
+          "Waiting for limits",
+          queue.waiting_for_limits ? tally(queue.waiting_for_limits, href("limits")) : null,
+        ],
         ["Oldest due", duration(queue.waitedMs)],
         ["Running", running],
         ["Dead letters", dead],

@@ -37,7 +37,7 @@ function optionsOf(job) {
   if (!job) return {};
   const { retry, timeout_ms, priority, requires, expires_after_ms, deadline_ms } = job;
   const tags = job.tags?.filter((tag) => !tag.startsWith(OWNER_TAG) && !tag.startsWith(RESULT_TAG));
-  const { concurrency_key, partition_key, cleanup_timeout_ms, hold_key } = job;
+  const { concurrency_key, partition_key, cleanup_timeout_ms, hold_key, limits } = job;
   const options = {
     timeout_ms,
     priority,
@@ -49,6 +49,7 @@ function optionsOf(job) {
     deadline_ms,
     cleanup_timeout_ms,
     hold_key,
+    limits,
     retry,
   };
   return Object.fromEntries(

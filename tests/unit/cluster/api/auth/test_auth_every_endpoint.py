@@ -17,16 +17,17 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
-    "declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
+    "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|(pause|resume)Execution"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getStore|getCluster|getDescription|getIdentity",
-    "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
+    "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
+    "|listLimits|getLimit|listLimitKeys"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -41,7 +42,7 @@ HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
-FILTERED |= {"listNotificationRules"}
+FILTERED |= {"listLimits", "listNotificationRules"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 
@@ -72,6 +73,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     action = await nodes.admin("POST", "/v1/bulk", nothing)
     await nodes.admin("GET", f"/v1/bulk/{action['bulk_id']}?wait_ms=1000")
     await nodes.admin("PUT", "/v1/notification-rules/nightly", notification_rule(SECRET))
+    await nodes.admin("PATCH", f"/v1/limits/{SECRET}", {"max_concurrency": 1})
     return {
         "bulk_id": action["bulk_id"],
         "job_id": named["job_id"],
@@ -82,6 +84,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
         "token": leased["token"],
         "request_id": "claim-1",
         "queue": SECRET,
+        "limit": SECRET,
         "worker": SECRET,
     }
 
@@ -158,7 +161,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
     """This also shows that the samples above are valid, and would have had an effect."""
     nodes = await AuthNodes().start()
     ids = await populate(nodes)
-    key = await nodes.create_key("owner", "admin", queues=["mine", "class*"])
+    key = await nodes.create_key("owner", "admin", queues=["mine", "class*", "limit:class*"])
     reply = await nodes.ask(key, *sample(endpoint, ids))
     if endpoint.permission.cluster_wide:
         assert reply.status == 403

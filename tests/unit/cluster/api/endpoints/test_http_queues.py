@@ -32,6 +32,7 @@ DEFAULTS = {
     "held_back_by": ["paused"],
     "waiting_for_worker": {},
     "waiting_for_room": 0,
+    "waiting_for_limits": 0,
     "wait_reason": {"text": "The queue is paused", "stuck": False},
     "suspended": 0,
     "applied_index": 7,

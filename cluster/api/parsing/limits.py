@@ -1,0 +1,42 @@
+"""Checks the named limits of a job or of an acquisition, and converts them to their log form."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.named_limits import MAX_COST, LimitKey, LimitUse, Uses
+
+KEPT_LIMITS = (
+    "the keys and costs of the job's limits do not follow its new arguments: if they depend on"
+    " those, cancel the job and enqueue the task again"
+)
+
+
+def parse_uses(
+    call: ScopedCall, uses: Sequence[messages.LimitUse], field: str, *, must_fit: bool = True
+) -> Uses:
+    """Return the uses in order, with the costs of each key added up.
+
+    Raises PermissionDenied for a limit that the API key was not given, InvalidRequest for a cost
+    that can never fit, and Conflict below the feature level. An undeclared limit is accepted,
+    because a deploy may update the program that submits before the worker that declares.
+    """
+    call.services.require_level(feature_levels.NAMED_LIMITS, "a named limit")
+    costs: dict[LimitKey, int] = {}
+    for place, use in enumerate(uses):
+        call.require_limit(use.name, f"{field}[{place}].name")
+        cost = costs[use.name, use.key] = costs.get((use.name, use.key), 0) + use.cost
+        allowance = call.services.state.limits.allowance(use.name, use.key) if must_fit else None
+        max_cost = MAX_COST if allowance is None else allowance.max_cost
+        if cost > max_cost:
+            key = f"key {use.key!r} of " if use.key else ""
+            raise InvalidRequest.at(
+                f"{field}[{place}].cost",
+                f"{cost:,} can never fit: {key}limit {use.name!r} allows at most {max_cost:,} at"
+                " once; split the work, or raise the limit",
+            )
+    return tuple(LimitUse(name, key, cost) for (name, key), cost in sorted(costs.items()))

@@ -1,0 +1,38 @@
+"""Metrics by named limit. Labels are bounded: no key is one, and only the first limits are."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from prometheus_client.core import Metric
+
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.state.machine import StateMachine
+
+LABELLED_LIMITS: Final = 100
+OTHER_LIMITS: Final = "(other)"
+UNDECLARED: Final = "(undeclared)"
+
+
+def limit_families(
+    state: StateMachine, dispatcher: Dispatcher | None, now_ms: int
+) -> Iterator[Metric]:
+    """Yield the gauges. `dispatcher` is None on a node that does not serve."""
+    limits = state.limits
+    waiting: dict[str, int] = {}
+    leased, blocked, stopped = Counter[str](), Counter[str](), Counter[str]()
+    for place, name in enumerate(sorted(limits.definitions)):
+        label, known = name if place < LABELLED_LIMITS else OTHER_LIMITS, limits.definitions[name]
+        leased[label] += limits.leased_of(name)
+        blocked[label] += waiting.get(name, 0)
+        stopped[label] += known.override.paused or known.held_until_ms > now_ms
+    for name in waiting.keys() - limits.definitions.keys():
+        blocked[UNDECLARED] += waiting[name]
+    yield gauge("limit_leased_executions", "Leased executions that use the limit", leased, "limit")
+    yield gauge("limit_stopped", "1 while the whole limit is paused or held", stopped, "limit")
+    if dispatcher is not None:
+        text = "Due executions that wait for the limit (leader only)"
+        yield gauge("limit_waiting_executions", text, blocked, "limit")

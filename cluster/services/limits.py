@@ -1,0 +1,90 @@
+"""The status of named limits and their keys, and why an execution waits for one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from timeball.client import messages
+from timeball.client.messages import LimitView, LimitWait
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.queues import rate_view
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.named_limits import (
+    NO_OVERRIDE,
+    LimitDefinition,
+    LimitUse,
+    Override,
+)
+from timeball.cluster.wire.timestamps import render_optional
+
+_REASONS = {
+    "undeclared": "is not declared: start a worker of the app that declares it",
+    "paused": "is paused",
+    "cost_too_high": "allows less than this job's cost: raise its rate",
+    "held": "is held",
+    "max_concurrency": "is at its limit of running jobs",
+    "rate_limit": "is at its rate limit",
+    "earlier_jobs": "serves earlier jobs first",
+}
+_HIDDEN = LimitWait("", "", "", None, "It waits for a limit that this API key was not given")
+
+
+def limit_view(services: Services, name: str, key: str | None, waiting: int | None) -> LimitView:
+    """Render a limit, or one of its keys."""
+    limits, now_ms = services.state.limits, services.now_ms()
+    known = limits.definitions.get(name) or LimitDefinition(name)
+    override, allowance, used = known.override, known.allowance, None
+    paused, held_until_ms, running = override.paused, known.held_until_ms, limits.leased_of(name)
+    if key is not None:
+        usage = limits.usage(name, key, now_ms)
+        override = limits.overrides.get(name, {}).get(key, NO_OVERRIDE)
+        allowance = usage.allowance or allowance
+        paused, held_until_ms, running = usage.paused, usage.held_until_ms, usage.leased
+        used = None if allowance.rate_limit is None else usage.used
+    return LimitView(
+        name=name,
+        key=key,
+        exists=name in limits.definitions,
+        max_concurrency=allowance.max_concurrency or None,
+        rate_limit=rate_view(allowance.rate_limit),
+        overridden=overridden_settings(override),
+        declared_by=known.app or None,
+        paused=paused,
+        held_until_at=render_optional(held_until_ms if held_until_ms > now_ms else 0),
+        running=running,
+        waiting=waiting,
+        used=used,
+    )
+
+
+def overridden_settings(override: Override) -> tuple[str, ...]:
+    """Return the names of the settings that an override replaces."""
+    is_set = {"max_concurrency": override.max_concurrency != -1, "rate_limit": override.rate_limit}
+    return tuple(name for name, value in is_set.items() if value)
+
+
+def visible_uses(call: ScopedCall, uses: Iterable[LimitUse]) -> tuple[messages.LimitUse, ...]:
+    """Render the uses of the limits that the caller was given."""
+    shown = [use for use in uses if call.may_use_limit(use.limit)]
+    return tuple(messages.LimitUse(use.limit, use.key, use.cost) for use in shown)
+
+
+def limit_waits(call: ScopedCall, execution: Execution) -> tuple[LimitWait, ...]:
+    """Return the limits that stop a due execution. Only the leader knows whose turn it is."""
+    if not execution.job.options.limits and execution.table is None:
+        return ()
+    services = call.services
+    now_ms = services.now_ms()
+    if execution.state is not ExecutionState.SCHEDULED or execution.due_ms > now_ms:
+        return ()
+    obstacles = services.state.limit_obstacles(execution, now_ms)
+    waits = []
+    for name, key, reason, until_ms in obstacles:
+        until = render_optional(until_ms)
+        subject = f"Key {key!r} of limit {name!r}" if key else f"Limit {name!r}"
+        if reason == "undeclared":
+            subject = f"Limit {name!r}"
+        text = f"{subject} {_REASONS[reason]}" + (f" until {until}" if until else "")
+        waits.append(LimitWait(name, key, reason, until, text))
+    return tuple(dict.fromkeys(one if call.may_use_limit(one.name) else _HIDDEN for one in waits))
