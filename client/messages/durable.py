@@ -173,6 +173,8 @@ class Durable(Answer, frozen=True):
     """How many items its streams have of each source: (source, stream, count)."""
     digests: tuple[str, ...] = ()
     """For each of `written` that is the task's own: the CRC-32 of each item, in 8 hex digits."""
+    pinned_to: str = ""
+    """Its version as `APP@VERSION`. A child whose `pin` names that app has it too."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):

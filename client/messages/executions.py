@@ -157,6 +157,9 @@ class ExecutionView(Answer, frozen=True):
             return "paused"
         return "suspended" if self.waiting_for else self.state
 
+    pinned_to: str | None = None
+    """The version that it runs on, as `APP@VERSION`, if it is pinned."""
+
     @property
     def progress(self) -> Any:
         """The progress of the latest attempt; None if it has reported none."""

@@ -265,6 +265,7 @@ class JobView(Answer, frozen=True):
     limits: tuple[LimitUse, ...] = ()
     waiting_for_limits: tuple[LimitWait, ...] = ()
     """The named limits that stop one of its due executions. Lists leave them out."""
+    pin: str = ""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -54,6 +54,8 @@ class JobOptions(Request, frozen=True, kw_only=True):
     hold_key: bool | None = None
     deadline_ms: ExpiresAfter | None = None
     limits: LimitUses = ()
+    pin: Annotated[str, Meta(max_length=MAX_TAG)] = ""
+    """The name of an app. Each execution stays on the version of it that began the execution."""
 
 
 class JobOptionKeywords(TypedDict, total=False):
@@ -66,5 +68,6 @@ class JobOptionKeywords(TypedDict, total=False):
     task: str
     cleanup_timeout_ms: Duration | None
     hold_key: bool | None
+    pin: str
     deadline_ms: Duration | None
     limits: Sequence[Any]

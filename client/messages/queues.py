@@ -161,6 +161,10 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """The declared limits that an operator has changed."""
     waiting_for_limits: int = 0
     """How many due executions wait for named limits."""
+    declined: dict[str, int] = {}
+    """Executions whose arguments no current worker understands, by what does not fit."""
+    draining_versions: list[str] = []
+    """The versions of its workers that get only their pinned runs."""
 
 
 class QueueList(Answer, frozen=True):

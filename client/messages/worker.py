@@ -348,12 +348,14 @@ MAX_SERVED_QUEUES = 1_000
 """Maximum number of queues in the description of a worker."""
 
 
-class ServedQueue(Request, frozen=True, kw_only=True):
+class ServedQueue(Request, frozen=True, kw_only=True, omit_defaults=True):
     """One queue of a worker. Without `tasks`, the worker takes any job of the queue."""
 
     queue: NamedQueue
     tasks: TaskNames = ()
     concurrency: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
+    tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_OFFERED)] = ()
+    """Those of its claims."""
 
 
 class StoreProblem(Request, frozen=True):
@@ -426,6 +428,8 @@ class WorkerView(Answer, frozen=True, kw_only=True):
     instruction: Instruction | None
     stuck: int = 0
     """How many of its executions have exceeded their timeout and are still running."""
+    app_versions: list[str] = []
+    """The versions of its apps, as `APP@VERSION`."""
 
 
 class WorkerList(Answer, frozen=True):
