@@ -121,7 +121,7 @@ def _describe_wait(wait: Wait) -> str:
         "call": f"call {wait.name!r} ({wait.child_id})",
         "snooze": "snooze",
     }
-    what = texts[wait.kind]
+    what = texts[wait.kind] if wait.limits is None else f"the limits of {wait.name!r}"
     return f"{what} until {wait.until_at}" if wait.until_at else what
 
 

@@ -303,6 +303,8 @@ class CheckpointView(Answer, frozen=True, kw_only=True):
     child_id: str = ""
     """The execution id of a call's child."""
     error: ChildError | None = None
+    limits: LimitUses | None = None
+    """Set for the sleep of an acquisition: those of its limits that the caller may see."""
 
 
 class CheckpointList(Answer, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from timeball.client.messages.base import (
     ExecutionStateName,
 )
 from timeball.client.messages.jobs import Paused
-from timeball.client.messages.limits import LimitWait
+from timeball.client.messages.limits import LimitUses, LimitWait
 
 UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
@@ -98,6 +98,8 @@ class Wait(Answer, frozen=True, kw_only=True):
     """The name of the message that a receive takes."""
     child_id: str = ""
     """The execution id of a call's child."""
+    limits: LimitUses | None = None
+    """Set for the sleep of an acquisition: those of its limits that the caller may see."""
 
 
 class ExecutionView(Answer, frozen=True):

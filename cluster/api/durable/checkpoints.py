@@ -23,6 +23,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.durable.acquisitions import acquire_result, parse_acquire
 from timeball.cluster.api.durable.watches import parse_watch, render_watch
 from timeball.cluster.api.encoding.payloads import pack_at_level, pack_value
 from timeball.cluster.api.endpoints.reports import (
@@ -66,8 +67,9 @@ endpoints = Endpoints("durable tasks")
 
 Item = TypeVar("Item", messages.CheckpointWrite, messages.Suspension)
 _OVERHEAD_BYTES: Final = 256
+_MAX_ACQUIRE_BYTES: Final = 12_000
 _OTHER_QUEUE: Final = "job.queue: this API key may not use the queue of this call's child"
-_KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
+_KINDS: Final = {name: kind for kind, name in KIND_NAMES.items() if kind.name != "ACQUIRE"}
 _OTHER_FIELDS: Final = {
     "value": ("delay_ms", "until_ms", "message", "timeout_ms", "job"),
     "sleep": ("value", "message", "timeout_ms", "job", "drop"),
@@ -156,6 +158,8 @@ def _parse_write(
 ) -> tuple[CheckpointWrite | Written, int]:
     if item.watch is not None:
         return parse_watch(call, item, item.watch), _OVERHEAD_BYTES
+    if item.limits is not None or item.settle:
+        return parse_acquire(call, item, item.limits or ()), _MAX_ACQUIRE_BYTES
     for field in _OTHER_FIELDS[item.kind]:
         if getattr(item, field) is not None:
             raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
@@ -290,6 +294,8 @@ def _parse_suspension(call: ApiCall, item: messages.Suspension) -> tuple[Suspens
     job, nominal_ms = call.identity(item.execution_id)
     head = job, nominal_ms, item.token, names, item.delay_ms or 0
     suspension = Suspension(*head, value, item.started_ms or 0, output, drop, item.cleaned_up)
+    if item.unstarted and call.services.state.level >= feature_levels.UNUSED_LEASES:
+        suspension = replace(suspension, unstarted=True)
     return suspension, _OVERHEAD_BYTES + names_bytes + len(value or b"") + len(output)
 
 
@@ -309,6 +315,8 @@ def _render_write(
 ) -> messages.CheckpointResult:
     if item.watch is not None and isinstance(outcome, Written):
         return render_watch(call, item, item.watch, outcome)
+    if item.limits and isinstance(outcome, Written):
+        outcome = acquire_result(call, item, outcome)
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     execution = None
     if item.append is not None and isinstance(outcome, Written) and outcome.refusal is not None:

@@ -29,7 +29,10 @@ from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 MAX_WAITS_SHOWN: Final = 20
-KIND_NAMES: Final = api_names(CheckpointKind, messages.CheckpointKind)
+KIND_NAMES: Final = {
+    **api_names(CheckpointKind, messages.CheckpointKind),
+    CheckpointKind.ACQUIRE: "sleep",
+}
 _STATUS_NAMES: Final = api_names(CheckpointStatus, messages.CheckpointStatus)
 _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.CHILD_CANCELLED: "cancelled",
@@ -47,6 +50,8 @@ class Caller(Protocol):
 
     def may_see_relative(self, table: ExecutionTable, job_id: int) -> bool: ...
 
+    def may_use_limit(self, name: str) -> bool: ...
+
     def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool: ...
 
 
@@ -57,7 +62,7 @@ def delivered_table(
     table = execution.table
     assert table is not None
     checkpoints = [
-        worker_checkpoint(execution, one, form, one.remaining_ms(now_ms))
+        worker_checkpoint(execution, one, form, _remaining_ms(one, now_ms), caller)
         for one in table.checkpoints.values()
         if caller is None or caller.may_resume(execution, one)
     ]
@@ -66,6 +71,12 @@ def delivered_table(
     return messages.Durable(
         table.generation, checkpoints, table.warnings, execution.cleans_up, written, digests
     )
+
+
+def _remaining_ms(checkpoint: Checkpoint, now_ms: int) -> int | None:
+    """A worker should ask for an acquisition that is still pending at once."""
+    waits = checkpoint.acquisition is not None and checkpoint.status is CheckpointStatus.PENDING
+    return 0 if waits else checkpoint.remaining_ms(now_ms)
 
 
 def _digests(streams: Streams, written: Iterable[tuple[str, str, int]]) -> tuple[str, ...]:
@@ -91,7 +102,11 @@ def stream_lengths(table: ExecutionTable) -> dict[str, int] | None:
 
 
 def worker_checkpoint(
-    execution: Execution | None, checkpoint: Checkpoint, form: Format, remaining_ms: int | None
+    execution: Execution | None,
+    checkpoint: Checkpoint,
+    form: Format,
+    remaining_ms: int | None,
+    caller: Caller | None = None,
 ) -> messages.Checkpoint:
     """Render a checkpoint for a worker, with its value exactly as it was sent."""
     return messages.Checkpoint(
@@ -105,7 +120,21 @@ def worker_checkpoint(
         _child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
         checkpoint.call_hash,
         checkpoint.end_ms,
+        acquisition=_acquisition(caller, checkpoint),
     )
+
+
+def _acquisition(caller: Caller | None, checkpoint: Checkpoint) -> messages.Acquisition | None:
+    if (stored := checkpoint.acquisition) is None:
+        return None
+    uses = (use for use in stored.uses if caller is None or caller.may_use_limit(use.limit))
+    limits = tuple(messages.LimitUse(use.limit, use.key, use.cost) for use in uses)
+    return messages.Acquisition(limits, stored.token, bool(stored.places), stored.settled)
+
+
+def _limits_of(caller: Caller, checkpoint: Checkpoint) -> messages.LimitUses | None:
+    acquisition = _acquisition(caller, checkpoint)
+    return None if acquisition is None else acquisition.limits
 
 
 def checkpoint_view(
@@ -124,6 +153,7 @@ def checkpoint_view(
         message=checkpoint.message,
         child_id=_child_id(checkpoint),
         error=_child_error(checkpoint),
+        limits=_limits_of(caller, checkpoint),
     )
 
 
@@ -155,6 +185,7 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             until_at=render_optional(one.until_ms),
             message=one.message,
             child_id=_child_id(_as_shown(caller, table, one)),
+            limits=_limits_of(caller, one),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
     ] or None

@@ -91,6 +91,7 @@ function checkpointTable({ execution_id: id, state, finished_at, workflow_id }, 
   const actions = (/** @type {Api.CheckpointView} */ one) => [
     !finished_at &&
       one.kind === "sleep" &&
+      !one.limits &&
       one.status === "pending" &&
       endSleepButton(id, one.name),
     replayable && dialogButton("Replay from", one.name, () => replayFromDialog(id, one.name)),

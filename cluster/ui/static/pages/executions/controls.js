@@ -33,7 +33,8 @@ export function executionControls(execution, job) {
     const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
     return [
       can("submit") && durable && dialogButton("Send message", "", () => sendDialog(id, waits)),
-      waits.some(({ kind }) => kind === "sleep" || kind === "snooze") && endSleepButton(id),
+      waits.some(({ kind, limits }) => (kind === "sleep" && !limits) || kind === "snooze") &&
+        endSleepButton(id),
       possible && pauseButton(execution),
       possible &&
         dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
