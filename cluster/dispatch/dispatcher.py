@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.dispatch.claims.needs import tasks_taken, versions_in
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
@@ -19,6 +20,7 @@ from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
+from timeball.cluster.state.apply.declines import declined_since_ms
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.expiry import may_run_on
@@ -101,8 +103,47 @@ class Dispatcher:
         (retry with the same request id). Abandoning it at any time leaves no lease behind.
         """
         scheduler = self._serving()
-        scheduler.workers.serves(request.worker, request.queue, request.tasks, request.wait_ms)
+        queue, offered, tasks = request.queue, request.offered, request.tasks
+        presence = scheduler.workers.serves(request.worker, queue, tasks, request.wait_ms)
+        presence.tags, presence.code = offered, request.code
+        if offered or scheduler.declines.waits:
+            tasks = tasks_taken(tasks, offered, self._state.draining_versions)
+            request = request.offering(
+                offered.union(scheduler.declines.offer(queue, request.code)), tasks
+            )
         return scheduler.claims.claim(request)
+
+    def decline(self, token: int, code: str, message: str, wait_ms: int) -> bool:
+        """Keep a leased execution from workers with this code. Return False if it must not wait.
+
+        Call it before the decline is proposed. Raises NotServing.
+        """
+        scheduler, execution = self._serving(), self._state.leased[token]
+        queue, declines = execution.job.queue, scheduler.declines
+        until_ms = (declined_since_ms(execution) or scheduler.now_ms()) + wait_ms
+        is_known = declines.knows(queue, code)
+        if not (execution.job.options.task and declines.add(execution, code, message, until_ms)):
+            return False
+        if not is_known:
+            scheduler.claims.renew(lambda claim: claim.queue == queue and claim.code != code)
+        return True
+
+    def renew_claims(self, tag: str) -> None:
+        """End the waiting claims that offer a tag, because they now take other executions."""
+        if self._scheduler is not None:
+            self._scheduler.claims.renew(lambda claim: tag in claim.offered)
+
+    def declined(self, queue: str) -> dict[str, int]:
+        """See `Declines.unserved`."""
+        return {} if self._scheduler is None else self._scheduler.declines.unserved(queue)
+
+    def draining_in(self, queue: str) -> list[str]:
+        """Return the draining versions that have a current worker in a queue."""
+        scheduler, draining = self._scheduler, self._state.draining_versions
+        if scheduler is None or not draining:
+            return []
+        entries = scheduler.workers.of_queue(queue)
+        return sorted({x for one in entries for x in versions_in(one.tags) if x in draining})
 
     def time_if_ahead(self, leases: list[Lease]) -> int:
         """Return the current time if one of these leases is not due yet, else 0."""

@@ -20,6 +20,7 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
+from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
@@ -75,8 +76,9 @@ class Scheduler(SchedulerHooks):
         self._wakeup: Handle | None = None
         self._wake_at_ms = 0
         self._closed = False
-        self.workers = WorkerRegistry(context.timers.monotonic_ms)
+        self.workers = WorkerRegistry(context.timers.monotonic_ms, context.state.draining_versions)
         self.ready = ReadyWork(context.settings.partitions, RoomBlocked(context.state))
+        self.declines = Declines(self.ready, self.workers, max(self.now_ms(), 0), self.reschedule)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
             context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
@@ -150,6 +152,8 @@ class Scheduler(SchedulerHooks):
                 self._ended_at_ms = now_ms if len(touched) <= _FEW_RECORDS else 0
             else:
                 self._withdraw(record)
+        if self.declines.waits:
+            self.declines.applied(touched)
         self._place(scheduled, now_ms)
         self.limits.applied(touched, queues)
         if self.ready.without_room.gates or self._state.durable.shortages:
@@ -376,6 +380,7 @@ class Scheduler(SchedulerHooks):
         self.planner.step(now_ms)
         self._deadlines.advance(now_ms)
         more |= self.expirer.advance(now_ms, step)
+        more |= self.declines.advance(now_ms, step)
         more |= self.leases.advance(monotonic_ms, step)
         more |= self.claims.expire(monotonic_ms, step)
         self._arm(now_ms, monotonic_ms, soon=more)

@@ -13,7 +13,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection
 from typing import Final
 
-from timeball.wheel import Tasks
+from timeball.cluster.dispatch.claims.needs import tasks_taken, versions_in
+from timeball.wheel import NOTHING, Tasks
 
 LISTED_MS: Final = 30_000
 """How long a worker is listed after its next request could be expected."""
@@ -35,6 +36,9 @@ class Presence:
         self.until_ms = 0
         self.tasks: Tasks = None
         """None if the worker takes any task, or has not said yet."""
+        self.tags = NOTHING
+        self.code = ""
+        """The hash of its tasks' parameters (see `declines`); "" until it has claimed."""
         self.host = ""
         self.version = ""
         self.concurrency = 0
@@ -43,8 +47,11 @@ class Presence:
 class WorkerRegistry:
     """The entries of one leader term."""
 
-    def __init__(self, monotonic_ms: Callable[[], int]) -> None:
+    def __init__(self, monotonic_ms: Callable[[], int], draining: Collection[str] = ()) -> None:
+        """`draining` is a live view of the versions that get only their pinned runs."""
+        self._draining = draining
         self.monotonic_ms: Final = monotonic_ms
+        self._started_ms = monotonic_ms()
         self._by_queue: dict[str, dict[str, Presence]] = {}
         self._by_worker: dict[str, dict[str, Presence]] = {}
         self._by_age: OrderedDict[Presence, None] = OrderedDict()
@@ -53,6 +60,11 @@ class WorkerRegistry:
 
     def __len__(self) -> int:
         return len(self._by_age)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the term has lasted long enough for every worker to have been heard."""
+        return self.monotonic_ms() >= self._started_ms + LISTED_MS
 
     def heard(self, worker: str, queue: str, next_within_ms: int) -> Presence:
         """Record a request of a worker whose next one may take `next_within_ms`."""
@@ -124,8 +136,33 @@ class WorkerRegistry:
                 if not left:
                     break
                 if presence.until_ms > now_ms:
-                    left = set() if presence.tasks is None else left - presence.tasks
+                    taken = tasks_taken(presence.tasks, presence.tags, self._draining)
+                    left = set() if taken is None else left - taken
         return left
+
+    def of_queue(self, queue: str) -> list[Presence]:
+        """Return a queue's current entries."""
+        workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
+        return [] if workers is None else [one for one in workers.values() if one.until_ms > now_ms]
+
+    def able(self, queue: str, requires: tuple[str, ...], task: str) -> list[Presence]:
+        """Return the current entries of a queue that would take an execution with these needs."""
+        found = []
+        for presence in self.of_queue(queue):
+            taken = tasks_taken(presence.tasks, presence.tags, self._draining)
+            if (taken is None or task in taken) and presence.tags.issuperset(requires):
+                found.append(presence)
+        return found
+
+    def by_version(self) -> dict[str, list[Presence]]:
+        """Return the current entries of the workers that have a version, by version."""
+        found: dict[str, list[Presence]] = {}
+        now_ms = self.monotonic_ms()
+        for presence in self._by_age:
+            if presence.tags and presence.until_ms > now_ms:
+                for version in versions_in(presence.tags):
+                    found.setdefault(version, []).append(presence)
+        return found
 
     def _add(self, worker: str, queue: str, now_ms: int) -> Presence:
         for _ in range(min(_EXPIRED_AT_ONCE, len(self._by_age))):

@@ -16,7 +16,7 @@ When claims wait and nothing is ready, they are bound to upcoming executions; se
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lease_ahead import LeaseAhead, SchedulerHooks
@@ -128,9 +128,8 @@ class ClaimMatcher:
 
     def wants(self, execution: Execution) -> bool:
         """Whether another worker has a waiting claim that could take this leased execution."""
-        job = execution.job
-        options, holder = job.options, execution.latest.worker
-        return self.waiters.wants(job.queue, options.requires, holder, options.task)
+        requires, task = self._ready.needs(execution)
+        return self.waiters.wants(execution.job.queue, requires, execution.latest.worker, task)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Wait for executions; see `Dispatcher.claim`."""
@@ -205,6 +204,13 @@ class ClaimMatcher:
                 for waiter in self.waiters.of_worker(name):
                     self.waiters.leave(waiter)
                     self._respond(waiter, [])
+
+    def renew(self, is_outdated: Callable[[ClaimRequest], bool]) -> None:
+        """Send empty responses to waiting claims, so that their workers claim with a new offer."""
+        for waiter in list(self.waiters):
+            if is_outdated(waiter.request):
+                self.waiters.leave(waiter)
+                self._respond(waiter, [])
 
     def _is_instructed(self, request: ClaimRequest) -> bool:
         """Whether the claim's worker has been instructed to stop claiming."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Needs, QueueLanes
+from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
@@ -26,6 +27,7 @@ MAX_CLAIM_BYTES: Final = 1024 * 1024
 """A claim gets no further execution once its payloads and checkpoints have reached this size."""
 _USUAL_BYTES: Final = 64 * 1024
 """Executions without a larger payload and without checkpoints are taken several at a time."""
+_NO_NEEDS: Final[Needs] = ((), "")
 _IDLE_QUEUES_KEPT: Final = 256
 """With more queues than this, one that runs empty is dropped."""
 
@@ -43,10 +45,15 @@ class ReadyWork:
         """The queues that have had a table or a large payload since they were last empty."""
         self.lanes: dict[str, QueueLanes] = {}
         """The queues that have due executions in lanes. The `Gatekeeper` pushes only the heads."""
+        self.unlike: dict[Execution, tuple[str, ...]] = {}
+        """The further tags that declined executions require; see `declines`."""
 
     def needs(self, execution: Execution) -> Needs:
         """Return what an execution needs of a claim."""
-        return execution.job.options.requires, execution.job.options.task
+        needs = needs_of(execution, execution.version)
+        if self.unlike and execution in self.unlike:
+            return tuple(sorted(needs[0] + self.unlike[execution])), needs[1]
+        return needs
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
         """Add due executions that are not ready yet, and return the names of their queues."""
@@ -57,9 +64,14 @@ class ReadyWork:
         for execution in executions:
             job = execution.job
             name, key, one_shot = job.queue, job.partition_key, job.recurrence is None
-            if job.options is not NO_OPTIONS and (job.options.task or job.options.requires):
+            requires, task = (
+                _NO_NEEDS
+                if job.options is NO_OPTIONS and execution.table is None
+                else self.needs(execution)
+            )
+            if task or requires:
                 demanding[name] = None
-                queue = self._queue_named(name).of(job.options.requires, job.options.task)
+                queue = self._queue_named(name).of(requires, task)
             elif (known := plain.get(name)) is not None:
                 queue = known
             else:
@@ -85,7 +97,7 @@ class ReadyWork:
             if is_resumption(execution):
                 if name not in self._resumptions:
                     self._resumptions[name] = ReadySets(partitions)
-                queue = self._resumptions[name].of(job.options.requires, job.options.task)
+                queue = self._resumptions[name].of(requires, task)
                 queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
         return dict.fromkeys((*plain, *demanding)) if demanding else plain
 
@@ -95,9 +107,10 @@ class ReadyWork:
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
-        if ready is None or not ready.discard(execution, job.options.requires, job.options.task):
+        requires, task = self.needs(execution)
+        if ready is None or not ready.discard(execution, requires, task):
             return False
-        _discard_from(self._resumptions.get(job.queue), (execution,))
+        self._discard_from(self._resumptions.get(job.queue), (execution,))
         self._drop_if_idle(job.queue, ready)
         return True
 
@@ -129,7 +142,7 @@ class ReadyWork:
             for execution in found:
                 max_bytes -= delivery_bytes(execution)
         everything = self._queues[queue]
-        _discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
+        self._discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
         self._drop_if_idle(queue, everything)
         return taken
 
@@ -190,8 +203,10 @@ class ReadyWork:
             del self._queues[name]
             self._resumptions.pop(name, None)
 
-
-def _discard_from(ready: ReadySets[Execution] | None, executions: Iterable[Execution]) -> None:
-    if ready:
-        for execution in executions:
-            ready.discard(execution, execution.job.options.requires, execution.job.options.task)
+    def _discard_from(
+        self, ready: ReadySets[Execution] | None, executions: Iterable[Execution]
+    ) -> None:
+        if ready:
+            for execution in executions:
+                requires, task = self.needs(execution)
+                ready.discard(execution, requires, task)

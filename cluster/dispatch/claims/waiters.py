@@ -32,6 +32,7 @@ class ClaimRequest:
         tasks: Tasks = None,
         share: int = 0,
         ahead: bool = False,
+        code: str = "",
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -49,8 +50,19 @@ class ClaimRequest:
         workers. 0: it takes all that it can."""
         self.ahead: Final = ahead
         """Whether the worker accepts executions before they are due, and waits for that itself."""
+        self.code: Final = code
+        """The hash of the worker's tasks and their parameters; see `declines`."""
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
+
+    def offering(self, offered: frozenset[str], tasks: Tasks) -> ClaimRequest:
+        """Return a copy with other tags and tasks."""
+        return ClaimRequest(
+            queue=self.queue, worker=self.worker, request_id=self.request_id,
+            max_executions=self.max_executions, wait_ms=self.wait_ms, lease_ms=self.lease_ms,
+            offered=offered, prefetch=self.prefetch, tasks=tasks, share=self.share,
+            ahead=self.ahead, code=self.code,
+        )  # fmt: skip
 
     def has_task(self, task: str) -> bool:
         """Whether the claim may get a job with this task ("": none)."""
