@@ -23,6 +23,7 @@ from timeball.bench.harness.console import (
     run_in_directory,
 )
 from timeball.bench.history import history
+from timeball.bench.limits import limits
 from timeball.bench.load.commands import bench
 from timeball.bench.members import members
 from timeball.bench.ratios import schedule_apply, workflow
@@ -34,7 +35,7 @@ from timeball.cluster.dev.time_limits import in_time
 
 __all__ = ["bench", "demo"]
 
-_FAULTS = (bulk, capacity, chaos, hangups, history, members, restore, timetables)
+_FAULTS = (bulk, capacity, chaos, hangups, history, limits, members, restore, timetables)
 _COSTS = (archive, durable, growth, round_trip, schedule_apply, ui, workflow)
 for _command in (*_FAULTS, *_COSTS):
     bench.add_command(_command)

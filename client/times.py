@@ -21,7 +21,7 @@ from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.limits import Limit
-from timeball.client.messages import After, At, Request
+from timeball.client.messages import After, At, JobOptions, Request
 from timeball.client.messages import Duration as Duration
 from timeball.client.messages import Time as Time
 from timeball.client.messages.warnings import (
@@ -236,7 +236,6 @@ _CONVERTERS: dict[str, _Convert] = {
     "schedule": _schedule,
     "expression": _expression,
     "dates": _date,
-    "limits": _limit,
     "non_retryable_errors": _error_name,
     "time_zone": zone_name,
 }
@@ -249,7 +248,10 @@ def _time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
     found = []
     for field in msgspec.structs.fields(kind) if issubclass(kind, Request) else ():
         is_duration = field.name.endswith("_ms") and field.name != "started_ms"
-        if convert := _duration if is_duration else _CONVERTERS.get(field.name):
+        convert = _duration if is_duration else _CONVERTERS.get(field.name)
+        if field.name == "limits" and issubclass(kind, JobOptions):
+            convert = _limit
+        if convert:
             default = UNSET if field.default is msgspec.NODEFAULT else field.default
             found.append((field.name, convert, default))
     return found

@@ -22,7 +22,7 @@ def limit_families(
 ) -> Iterator[Metric]:
     """Yield the gauges. `dispatcher` is None on a node that does not serve."""
     limits = state.limits
-    waiting: dict[str, int] = {}
+    waiting = {} if dispatcher is None else dispatcher.waiting_by_limit()
     leased, blocked, stopped = Counter[str](), Counter[str](), Counter[str]()
     for place, name in enumerate(sorted(limits.definitions)):
         label, known = name if place < LABELLED_LIMITS else OTHER_LIMITS, limits.definitions[name]

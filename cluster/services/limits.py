@@ -78,7 +78,10 @@ def limit_waits(call: ScopedCall, execution: Execution) -> tuple[LimitWait, ...]
     now_ms = services.now_ms()
     if execution.state is not ExecutionState.SCHEDULED or execution.due_ms > now_ms:
         return ()
-    obstacles = services.state.limit_obstacles(execution, now_ms)
+    if services.serving():
+        obstacles = services.dispatcher.limit_waits(execution)
+    else:
+        obstacles = services.state.limit_obstacles(execution, now_ms)
     waits = []
     for name, key, reason, until_ms in obstacles:
         until = render_optional(until_ms)

@@ -68,6 +68,7 @@ def queue_view(
         held_back_by=held_back_by if serving else None,
         waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
         waiting_for_room=dispatcher.waiting_for_room(name),
+        waiting_for_limits=dispatcher.waiting_for_limits(name),
         declared_by=declared.app if declared.has_limits else None,
         overridden=declared.overridden_in(settings),
         applied_index=services.applied_index,

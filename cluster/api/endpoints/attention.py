@@ -93,6 +93,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     return [
         *_check_stores(call),
         *check_queues(queues, now_ms),
+        *_check_limits(call),
         *check_schedules(schedules),
         *check_dead_letters(dead, handled),
         *check_notifications(await read(list_rules)),

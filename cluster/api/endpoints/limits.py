@@ -200,7 +200,8 @@ def _waiting(services: Services, name: str | None) -> dict[str, int] | None:
     """Count the waiting executions by limit, or by key of one. Only the leader can."""
     if not services.serving():
         return None
-    return None if name else {}
+    dispatcher = services.dispatcher
+    return dispatcher.waiting_by_limit() if name is None else dispatcher.waiting_by_key(name)
 
 
 def _count(waiting: dict[str, int] | None, which: str) -> int | None:
