@@ -226,7 +226,10 @@ class Gatekeeper:
             elif isinstance(item, Lane):
                 self._lapse(item)
             elif self.remove(item.execution):
-                self.add(item.execution, uses_of(item.execution, now_ms), now_ms)
+                if uses := uses_of(item.execution, now_ms):
+                    self.add(item.execution, uses, now_ms)
+                else:
+                    self._offers[item.execution] = None
         return len(fired) >= steps
 
     def _lapse(self, lane: Lane) -> None:

@@ -1,0 +1,309 @@
+"""The leader delivers jobs with named limits fairly, and proposes no claim that is refused."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from timeball.cluster.dispatch.claims.gatekeeper import PROMISE_MS
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrite, Suspension
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
+
+TEN_A_SECOND = RateLimit(10, 1_000, 0)
+
+
+@pytest.fixture(autouse=True)
+async def _at_the_newest_level(world):
+    await world.write(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
+
+
+async def declare(world, name="api", places=0, rate=None):
+    known = world.state.limits.definitions.get(name)
+    await world.write(op.DeclareLimit(name, "", Allowance(places, rate), known and known.declared))
+
+
+def api(cost=1, key=""):
+    return LimitUse("api", key, cost)
+
+
+def job(*uses, queue="q", task="", key="", **fields):
+    return op.NewJob(queue, b"\xc0", options=Options(key, task=task, limits=uses), **fields)
+
+
+def names(leases):
+    return [lease.name()[:2] for lease in leases]
+
+
+async def work(world, ms, queues=("q",), step_ms=50):
+    """Run whatever is delivered for a time, and return (time since the start, execution)."""
+    ran = []
+    for at_ms in range(0, ms, step_ms):
+        for queue in queues:
+            for lease in await world.claim(queue, n=100):
+                ran.append((at_ms, lease.name()[:2]))
+                await world.succeed(lease)
+        await world.pass_ms(step_ms)
+    return ran
+
+
+async def test_backlog_of_one_key_does_not_reach_the_ready_queue(world):
+    await declare(world, places=2)
+    backlog = await world.create(*[job(api(key="a"))] * 3_000)
+    other = await world.create(job(api(key="b")))
+    assert world.dispatcher._scheduler.ready.unblocked_depth("q") == 2
+    assert sorted(names(await world.claim(n=9))) == backlog[:2] + other
+    assert world.dispatcher.waiting_by_key("api") == {"a": 2_998}
+    assert world.dispatcher.waiting_by_limit() == {"api": 2_998}
+    assert world.dispatcher.waiting_for_limits("q") == world.dispatcher.ready_depth("q") == 2_998
+
+
+async def test_waiting_claim_gets_a_job_as_soon_as_the_window_allows_it(world):
+    await declare(world, rate=TEN_A_SECOND)
+    await world.create(job(api(6)), job(api(6)))
+    await world.claim(n=9)
+    claim, entries = world.start_claim(), len(world.commit.entries)
+    await world.pass_ms(1_009)
+    assert (claim.done(), len(world.commit.entries)) == (False, entries)
+    await world.pass_ms(1)
+    assert len(claim.result()) == 1
+
+
+async def test_claims_in_flight_count_against_a_limit(world):
+    await declare(world, places=3, rate=TEN_A_SECOND)
+    await world.create(*[job(api(key="a"))] * 5, *[job(api(4, "b"))] * 5)
+    world.commit.stalled = True
+    claims = [world.start_claim() for _ in range(8)]
+    await world.settle()
+    world.commit.stalled = False
+    world.commit.commit()
+    await world.settle()
+    assert (sum(claim.done() for claim in claims), world.seen.refused) == (5, 0)
+
+
+async def test_priorities_hold_between_limited_and_other_jobs(world):
+    await declare(world, places=3)
+    low = await world.create(job(api(), priority=1), *[job(priority=2)] * 3)
+    high = await world.create(*[job(api(), priority=9)] * 2)
+    assert names(await world.claim(n=2)) == high
+    assert names(await world.claim(n=9))[-1] == low[0]
+
+
+async def test_jobs_of_one_key_keep_their_order_across_tasks(world):
+    await declare(world, places=1)
+    holds = await world.create(*[job(api(key="a"), task=task) for task in "xxyxyyx"])
+    assert [name for _, name in await work(world, 400)] == holds
+
+
+async def test_cheap_jobs_do_not_starve_a_costly_one(world):
+    await declare(world, rate=RateLimit(10, 1_000, 10))
+    await world.create(*[job(api(), task="cheap")] * 10)
+    await work(world, 50)
+    (costly,) = await world.create(job(api(9), queue="other"))
+    await world.create(*[job(api(), task="cheap")] * 50)
+    ran = await work(world, 2_200, ("q", "other"))
+    assert costly in [name for _, name in ran]
+
+
+async def test_keys_take_turns_at_a_limit_that_they_share(world):
+    await declare(world, "tenant", places=9)
+    await declare(world, rate=RateLimit(1, 100, 1))
+    for tenant in "abc":
+        await world.create(*[job(LimitUse("tenant", tenant), api())] * 30)
+    ran = [world.execution(name).job.options.limits[0].key for _, name in await work(world, 1_200)]
+    assert [ran.count(tenant) for tenant in "abc"] == [4, 4, 4]
+
+
+async def test_job_that_waits_for_one_limit_keeps_nothing_of_another(world):
+    await declare(world, places=1)
+    await declare(world, "gpu", places=1)
+    await world.create(job(LimitUse("gpu")))
+    await world.claim()
+    await world.create(job(api(), LimitUse("gpu")))
+    single = await world.create(job(api()))
+    assert names(await world.claim(n=9)) == single
+
+
+async def test_job_with_two_busy_limits_is_not_starved(world):
+    uses = LimitUse("a"), LimitUse("b")
+    for use in uses:
+        await declare(world, use.limit, places=1)
+        await world.create(*[job(use)] * 20)
+    running = await world.claim(n=9)
+    (both,) = await world.create(job(*uses, priority=6))
+    for _ in range(8):  # the two places are never free at the same time by themselves
+        await world.succeed(running.pop(0))
+        running += await world.claim(n=9)
+        if both in names(running):
+            break
+    assert names(running) == [both]
+
+
+async def test_queue_without_workers_takes_nothing_from_the_others(world):
+    await declare(world, places=1)
+    await world.create(job(api()))
+    (lease,) = await world.claim()
+    await world.create(*[job(api(), queue="idle", task=f"t{n}", priority=9) for n in range(9)])
+    waiting = await world.create(job(api()))
+    await world.succeed(lease)
+    assert names(await world.claim()) == waiting
+
+
+async def test_share_is_kept_for_the_next_in_line_but_not_for_a_worker_that_is_gone(world):
+    await declare(world, places=1)
+    await world.create(*[job(api(), queue="gone")] * 2)
+    (lease,) = await world.claim("gone", n=9)
+    (waiting,) = await world.create(job(api()))
+    await world.succeed(lease)
+    claim = world.start_claim()
+    await world.pass_ms(PROMISE_MS - 1)
+    assert [x.reason for x in world.dispatcher.limit_waits(world.execution(waiting))] == [
+        "earlier_jobs"
+    ]
+    await world.pass_ms(1)
+    assert names(claim.result()) == [waiting]
+
+
+async def test_cost_that_no_longer_fits_blocks_no_other_job(world):
+    await declare(world, rate=TEN_A_SECOND)
+    costly, cheap = await world.create(job(api(11)), job(api()))
+    assert names(await world.claim(n=9)) == [cheap]
+    assert world.dispatcher.waiting_by_limit() == {"api": 1}
+    await declare(world, rate=RateLimit(12, 1_000, 0))
+    assert names(await world.claim(n=9)) == [costly]
+
+
+async def test_declaring_a_limit_releases_its_keys_in_bounded_steps(world):
+    await world.lead(2, step=10)
+    await world.create(*[job(api(key=str(key))) for key in range(100)])
+    assert world.dispatcher.waiting_by_limit() == {"api": 100}
+    world.commit.propose(op.DeclareLimit("api", "", Allowance(1), None))
+    world.commit._flush()
+    assert world.dispatcher.waiting_for_limits("q") >= 90
+    await world.settle()
+    assert len(await world.claim(n=200)) == 100
+
+
+async def test_limited_job_is_not_leased_ahead_nor_overtaken_by_one_that_is(world):
+    await declare(world)
+    claims = [world.start_claim() for _ in range(3)]
+    limited, _ = await world.create(job(api(), priority=9, delay_ms=99), job(delay_ms=99))
+    await world.pass_ms(99)
+    assert (names(claims[0].result()), world.seen.refused) == ([limited], 0)
+
+
+async def test_undelivered_lease_gives_its_cost_back(world):
+    await declare(world, rate=TEN_A_SECOND)
+    holds = await world.create(job(api(10)))
+    world.dispatcher.release_unused(await world.claim())
+    await world.settle()
+    assert names(await world.claim()) == holds
+
+
+async def acquire(world, lease, *uses):
+    turn = world.dispatcher.has_turn(lease.execution, "q", uses)
+    write = CheckpointWrite(*lease.name(), "q", CheckpointKind.ACQUIRE, uses=uses, has_turn=turn)
+    return (await world.write(op.WriteCheckpoints([write])))[0][0].checkpoint.finished_ms > 0
+
+
+async def test_running_lease_acquires_in_its_turn_between_other_jobs(world):
+    await declare(world, places=1)
+    _, earlier, _ = await world.create(job(api()), job(api()), job())
+    running = await world.claim(n=9)
+    holder, lease = sorted(running, key=lambda one: one.name())
+    assert not await acquire(world, lease, api())
+    await world.pass_ms(1)
+    await world.create(job(api()))
+    await world.succeed(holder)
+    assert not await acquire(world, lease, api())
+    (holder,) = await world.claim(n=9)
+    assert names([holder]) == [earlier]
+    await world.succeed(holder)
+    assert await world.claim(n=9) == []
+    assert await acquire(world, lease, api())
+    await world.succeed(lease)
+    assert len(await world.claim(n=9)) == 1
+
+
+@pytest.mark.parametrize("timeout_ms", [300, 5_000])
+async def test_suspended_acquire_is_delivered_when_it_fits_or_at_its_deadline(world, timeout_ms):
+    await declare(world)
+    await world.write(op.HoldLimit("api", "", delay_ms=700))
+    await world.create(job())
+    (lease,) = await world.claim()
+    assert not await acquire(world, lease, api())
+    sleep = CheckpointWrite(*lease.name(), "t", CheckpointKind.SLEEP, delay_ms=timeout_ms)
+    await world.write(
+        op.WriteCheckpoints([sleep]), op.Suspend([Suspension(*lease.name(), ("q", "t"))])
+    )
+    claim = world.start_claim()
+    await world.pass_ms(min(timeout_ms, 700) - 1)
+    assert not claim.done()
+    await world.pass_ms(1)
+    assert names(claim.result()) == names([lease])
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_random_work_with_limits_drains_without_refusals_and_leaves_nothing(world, seed):
+    rng, leases, term = random.Random(seed), [], 1
+    rates = [None, TEN_A_SECOND, RateLimit(20, 1_000, 5), RateLimit(3, 200, 0)]
+
+    def uses():
+        limits = rng.sample("abc", rng.choice([0, 1, 1, 2, 3]))
+        return [LimitUse(name, rng.choice(["", "x", "y"]), rng.randrange(5)) for name in limits]
+
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    for _ in range(250):
+        name, key, queue = rng.choice("abc"), rng.choice([None, "", "x"]), rng.choice("qr")
+        leases = [one for one in leases if one.token in world.state.leased]
+        match rng.choices(range(10), [6, 8, 6, 2, 1, 1, 1, 2, 3, 0.2])[0]:
+            case 0:
+                fields = {"task": rng.choice("st"), "key": rng.choice(["", "k"])}
+                new = job(*uses(), queue=queue, priority=rng.choice([5, 5, 6]), **fields)
+                await world.create(*[new] * rng.randint(1, 3))
+            case 1:
+                leases += await world.claim(
+                    queue, n=rng.randint(1, 4), tasks=rng.choice(["s", None])
+                )
+            case 2 if leases:
+                await rng.choice([world.succeed, world.succeed, world.release])(rng.choice(leases))
+            case 3:
+                await declare(world, name, rng.choice([0, 1, 3]), rng.choice(rates))
+            case 4:
+                await world.write(op.ConfigureLimit(name, key, paused=rng.random() < 0.3))
+            case 5:
+                await world.write(op.HoldLimit(name, key, delay_ms=300))
+            case 6:
+                pending = [
+                    x for _, bucket in world.state.pending.upto(world.now_ms) for x in bucket
+                ]
+                await world.write(op.CancelJobs([x.job.id for x in pending if rng.random() < 0.1]))
+            case 7 if leases and (wanted := uses()):
+                lease = rng.choice(leases)
+                if not await acquire(world, lease, *wanted) and rng.random() < 0.5:
+                    await world.write(op.Suspend([Suspension(*lease.name(), ("q",))]))
+            case 8:
+                await world.pass_ms(rng.choice([1, 150, 1_100]))
+            case 9:
+                await world.lose_leadership()
+                await world.lead(term := term + 1, step=rng.choice([3, 1_000]))
+        assert sum(map(world.dispatcher.ready_depth, "qr")) == len(world.state.pending) - sum(
+            one.due_ms > world.now_ms for one in world.state.retrying
+        )
+    for lease in leases:
+        await world.succeed(lease)
+    for name in "abc":
+        await declare(world, name, 2, RateLimit(40, 100, 0))
+        await world.write(*[op.ConfigureLimit(name, key, reset=True) for key in (None, "", "x")])
+    for _ in range(100):
+        if world.state.pending:
+            await work(world, 250, "qr", 250)
+    assert (len(world.state.pending), world.seen.refused) == (0, 0)
+    gates = world.dispatcher._scheduler.limits.gates
+    assert not any([gates._named, gates._keyed, gates._lanes, gates.tickets, gates.waiting])
+    assert gates.timers.next_expiry() is None
+    assert world.dispatcher._scheduler.limits.limiter("r") is None
