@@ -366,6 +366,7 @@ class _Node(runnables.Runnable[Any, Any]):
         """Yield the run if the input must be checked, because only its position names a `Send`."""
         with _entering(_Place(self._of_graph.tokens, self._of_graph.limits)):
             if (run := calls.durable_run()) is None:
+                self._of_graph.limits.warn_if_ignored()
                 yield None
                 return
             position = config["metadata"]["langgraph_path"][1]

@@ -98,7 +98,12 @@ class Acquisitions:
         if not (uses := uses_of(self._context, limits)):
             raise TypeError('acquire takes a name and limits, as in acquire("quota", tokens)')
         kind = SyncAcquired if blocking or COLLECTING.get() else Acquired
-        return self._run.start("acquire", blocking, name, uses, lambda x: kind(self._share(x)))
+
+        def wrap(call: AcquireCall) -> Acquired | SyncAcquired:
+            self.note_call(call)  # again, because the other calls of a `first` have followed it
+            return kind(self._share(call))
+
+        return self._run.start("acquire", blocking, name, uses, wrap)
 
     def note_call(self, call: DurableCall) -> None:
         """Tie a checkpoint to the acquisition before it. Call this in the caller's context."""
@@ -116,7 +121,9 @@ class Acquisitions:
     def renewal_of(self, call: DurableCall | None) -> AcquireCall | None:
         """Return the call that pays for a granted acquisition again, unless this lease has paid."""
         stored = self._table.stored
-        if not isinstance(call, AcquireCall) or not self._table.is_settled(call.name):
+        if not isinstance(call, AcquireCall) or call.name not in stored:
+            return None
+        if stored[call.name].status != "done":  # it was given up, or its job was cancelled
             return None
         renewal = call.renewal()
         paid = (stored.get(renewal.name) or stored[call.name]).acquisition
