@@ -125,6 +125,7 @@ if TYPE_CHECKING:
     from timeball.client.durable.errors import CheckpointError as CheckpointError
     from timeball.client.durable.errors import CheckpointMismatch as CheckpointMismatch
     from timeball.client.durable.errors import ChildFailed as ChildFailed
+    from timeball.client.durable.errors import JobFailed as JobFailed
     from timeball.client.durable.errors import ReceiveTimeout as ReceiveTimeout
     from timeball.client.handlers import Handler as Handler
     from timeball.client.handlers import RunIn as RunIn
@@ -183,7 +184,8 @@ _LAZY = {
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
-    "durable.errors": "BlockTimeout CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
+    "durable.errors": "BlockTimeout CheckpointError CheckpointMismatch ChildFailed JobFailed "
+    "ReceiveTimeout",
     "handlers.durable_methods": "BlockingCalls Snooze Suspended",
     "handlers.limit_methods": "Acquired SyncAcquired",
     "handlers.limits.soft_timeouts": "SoftTimeout",

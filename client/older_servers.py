@@ -84,6 +84,10 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
             raise InvalidRequest.at("drop", "this cluster is too old for it: upgrade it") from error
         if any(x.field.endswith("].append") and x.detail == "unknown field" for x in error.errors):
             raise InvalidRequest("this cluster is too old for streams: upgrade it") from error
+        if any(
+            x.field.endswith("].awaited_id") and x.detail == "unknown field" for x in error.errors
+        ):
+            raise InvalidRequest("this cluster is too old for wait_for: upgrade it") from error
         if any(x.field.endswith("].streams") and x.detail == "unknown field" for x in error.errors):
             raise InvalidRequest("this cluster is too old to share streams: upgrade it") from error
         raise

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import log_warnings, segment
+from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
@@ -104,6 +105,36 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         body = encode_request(messages.EndSleep(name))
         with needing_durable_tasks():
             return await self._call(HttpCall("POST", path, messages.SleepEnded, body))
+
+    @replayable
+    async def continue_execution(
+        self,
+        execution_id: str,
+        *,
+        from_checkpoint: str | None = None,
+        request_id: str | None = None,
+    ) -> messages.JobCreated:
+        """Submit a new job that has the checkpoints of a dead, cancelled or succeeded execution.
+
+        The original stays as it is, and may be in the archive. The new job is a copy as in `rerun`.
+        It also gets the streams and the unread messages, but not the checkpoints of a clean-up.
+
+        Args:
+            execution_id: The original.
+            from_checkpoint: Leave out this checkpoint and all later ones, so that their steps run
+                again. Default: go on from the end.
+            request_id: Lets the cluster recognise a repeat of this call. Default: random.
+
+        Raises:
+            NotFound: There is no such execution.
+            Conflict: It has not ended, has no such checkpoint, or runs a workflow.
+        """
+        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/continue"
+        body = encode_request(messages.ContinueRequest(from_checkpoint=from_checkpoint))
+        with needing_durable_tasks("continuing an execution"):
+            created = await self._create(path, messages.JobCreated, body, request_id)
+        log_warnings(created.warnings)
+        return created
 
     async def checkpoints(
         self,

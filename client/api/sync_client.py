@@ -255,6 +255,7 @@ class SyncClient:
     resume_execution = blocking(Client.resume_execution)
     send_message = blocking(Client.send_message)
     end_sleep = blocking(Client.end_sleep)
+    continue_execution = blocking(Client.continue_execution)
     checkpoints = iterating(Client.checkpoints)
     unread_messages = iterating(Client.unread_messages)
     stream = iterating(Client.stream)

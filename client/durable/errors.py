@@ -6,6 +6,7 @@ NonRetryable
 │   └── CheckpointTypeError  also a TypeError
 └── StoredFailure        every replay raises it again
     ├── ChildFailed
+    │   └── JobFailed
     ├── BlockTimeout     also a TimeoutError
     └── ReceiveTimeout   also a TimeoutError
 """
@@ -54,6 +55,8 @@ class ChildFailed(StoredFailure):
         message: That exception's message.
     """
 
+    _SUBJECT = "the child of call"
+
     def __init__(self, name: str, execution_id: str, error: ChildError) -> None:
         super().__init__(name, execution_id, error)
         self.name = name
@@ -66,13 +69,26 @@ class ChildFailed(StoredFailure):
 
     def __str__(self) -> str:
         if self._other_queue:  # an API key that is limited to the parent's queue can read this
-            return (
-                f"the child of call {self.name!r} has failed in another queue: see that checkpoint"
-            )
-        text = f"the child of call {self.name!r} ({self.execution_id}) is {self.state}"
+            return f"{self._SUBJECT} {self.name!r} has failed in another queue: see that checkpoint"
+        text = f"{self._SUBJECT} {self.name!r} ({self.execution_id}) is {self.state}"
         if self._reason:
             text += f" ({self._reason})"
         return f"{text}: {self.error_type}: {self.message}" if self.error_type else text
+
+
+class JobFailed(ChildFailed):
+    """The job of a `wait_for` has not succeeded. Uncaught, it is not retried.
+
+    `error_type` is "ChildUnknown" if there is no such job or the worker's API key may not see it,
+    and "Deadlock" if that job waits for this one.
+    """
+
+    _SUBJECT = "the job of wait_for"
+
+    def __str__(self) -> str:
+        if self.error_type in ("ChildUnknown", "Deadlock"):  # the job has not ended
+            return f"wait_for {self.name!r} has failed: {self.message}"
+        return super().__str__()
 
 
 class BlockTimeout(StoredFailure, TimeoutError):

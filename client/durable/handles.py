@@ -44,6 +44,13 @@ def with_handles(value: Any, function: object) -> Any:
     return decode(value) if _is_encoded(value) else _map(decode, value)
 
 
+def task_of(job: TaskJob[Any] | SyncTaskJob[Any]) -> Task[..., Any] | None:
+    """Return the task whose results a handle reads, if it knows one."""
+    read = vars(job).get("read")
+    task = getattr(getattr(read, "func", read), "__self__", None)
+    return task if isinstance(task, Task) else None
+
+
 def _map(convert: Callable[[Any], Any], items: Any) -> Any:
     if isinstance(items, dict):
         return {key: convert(each) for key, each in items.items()}
@@ -59,8 +66,8 @@ def _encode(value: object) -> object:
         return {_KEY: type(value).__name__, "workflow": [value.workflow_id, value.status]}
     if not isinstance(value, TaskJob | SyncTaskJob):
         return value
-    read, place = vars(value).get("read"), ("", "")
-    if isinstance(task := getattr(getattr(read, "func", read), "__self__", None), Task):
+    place = "", ""
+    if (task := task_of(value)) is not None:
         _seen[place := (task.__module__, task.__qualname__)] = task
     return {_KEY: type(value).__name__, "job": msgspec.to_builtins(value), "task": list(place)}
 

@@ -32,11 +32,10 @@ from timeball.client.durable.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import CRASH_NOTE, Suspended
 from timeball.client.handlers.exits import TICKS
-from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
+from timeball.client.messages import CLEANUP_CHECKPOINT, INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
 CANCELLED, DEADLINE, EXPIRED = "$cancelled-", "$deadline-", "$expired-"
 _INTERRUPTED = "$interrupted"
-_CLEANUP = "$cleanup"
 _NAMES_PER_VALUE = 50
 _REPLAY_S = 5.0
 _SETTLE_S, _CATCH_UP_S = 1.0, 30.0
@@ -354,7 +353,7 @@ class Cleanup:
         self._table = table
         self._allowed: set[str] = set()
         self._clock, self._called_s = clock, clock()
-        earlier = takewhile(_CLEANUP.__ne__, list(table.stored) if self.is_due else ())
+        earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
         self.unmade = {name for name in earlier if name[0] != "$"}
         """The calls from before the cancellation that this run has yet to make."""
 
@@ -367,7 +366,7 @@ class Cleanup:
         """Record that the cancellation is raised."""
         self.has_begun = True
         self.unmade.clear()
-        self._table.add_value_fact(_CLEANUP, True)
+        self._table.add_value_fact(CLEANUP_CHECKPOINT, True)
 
     def note_call(
         self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]

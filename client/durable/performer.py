@@ -386,7 +386,7 @@ class Performer:
                 CURRENT.reset(current)
         if call.kind == "value":
             warn_if_sensitive(self._context, "value", call.name, fields["value"])
-        elif call.kind == "call":
+        elif "job" in fields:
             warn_if_sensitive(self._context, "call", call.name, fields["job"])
         return fields
 

@@ -27,6 +27,7 @@ from timeball.client.durable.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.interruptions import CANCELLED, Interruptions
+from timeball.client.durable.job_waits import JobWait
 from timeball.client.durable.names import checked_name
 from timeball.client.durable.new_changes import stop_if_unreached
 from timeball.client.durable.performer import Performer
@@ -59,7 +60,7 @@ from timeball.client.values.value_types import encode_message
 log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
-_CALLS = {**CALLS, "acquire": AcquireCall}
+_CALLS = {**CALLS, "acquire": AcquireCall, "wait_for": JobWait}
 
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
@@ -109,8 +110,8 @@ class DurableRun:
         calls = [call for call in taken if call is not None]
         if not calls or len(calls) < len(waits):
             self._decision.fail(
-                "first takes one or more calls of receive, call or sleep that are not awaited, as "
-                'in first(run.receive("approval"), run.sleep("expiry", timedelta(days=1)))'
+                "first takes one or more calls of receive, call, wait_for or sleep that are not "
+                'awaited, as in first(run.receive("approval"), run.sleep("expiry", WEEK))'
             )
         self._check_form("first", blocking)
         names = [call.name for call in calls]

@@ -34,6 +34,7 @@ from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.enqueue_log import ENQUEUED, MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
 from timeball.client.messages import (
+    CONTINUED_CHECKPOINT,
     MAX_LOADED_BYTES,
     STREAMS_CHECKPOINT,
     Checkpoint,
@@ -75,8 +76,10 @@ class CheckpointTable:
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
-        text = f"{self._context.idempotency_key}/{self._generation}/{name}"
-        return str(uuid.uuid5(uuid.NAMESPACE_URL, text))
+        prefix = f"{self._context.idempotency_key}/{self._generation}"
+        if not self._generation and (origin := self.stored.get(CONTINUED_CHECKPOINT)):
+            prefix = origin.value.get("keys", prefix)  # the original's last step may have run
+        return str(uuid.uuid5(uuid.NAMESPACE_URL, f"{prefix}/{name}"))
 
     def take_unstored(self, call: DurableCall) -> Fields | None:
         """Return the value that an earlier run in this process computed but could not store."""
@@ -146,7 +149,7 @@ class CheckpointTable:
         refusal = from_problem(result.problem)
         if not isinstance(refusal, Overloaded | QueueDraining):
             return await self._refused(call, fields, blocking, refusal)
-        what = "create its child" if call.kind == "call" else f"store checkpoint {call.name!r}"
+        what = "create its child" if "job" in fields else f"store checkpoint {call.name!r}"
         log.warning("execution %s waits to %s: %s", context.execution_id, what, refusal)
         self.is_refused = True
         return None

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.handlers.limit_methods import BlockingLimitCalls, LimitCalls, RunLimits
-from timeball.client.messages import MAX_DELAY_MS, Delivery, NewJob, Suspension
+from timeball.client.messages import MAX_DELAY_MS, Delivery, JobCreated, NewJob, Suspension
 from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
 from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
@@ -21,6 +21,7 @@ from timeball.client.workflows.steps import Step
 LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 D = TypeVar("D")
 StreamNames = Iterable[str] | Mapping[str, str]
 """Streams of a child, or a map from their names to the names that they have in its parent."""
@@ -81,6 +82,18 @@ def warn_if_meant_as_seconds(number: object, what: str) -> None:
         if (context := EXECUTION.get(None)) is not None:
             context.warn(text)
         warnings.warn(text, ScheduleWarning, stacklevel=caller_level())
+
+
+class AsyncResult(Protocol[T_co]):
+    """The handle of a job in async code."""
+
+    async def result(self) -> T_co: ...
+
+
+class SyncResult(Protocol[T_co]):
+    """The handle of a job in plain code."""
+
+    def result(self) -> T_co: ...
 
 
 class OpenScopes(Protocol):
@@ -230,11 +243,26 @@ class DurableMethods(LimitCalls):
         """
         return self.start_durable().start("call", False, name, job, inherit, streams)
 
-    def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
-        """Wait for the first of several `receive`, `call` or `sleep`. Return its name and outcome.
+    @overload
+    def wait_for(self, name: str, job: AsyncResult[T], /) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def wait_for(self, name: str, job: SyncResult[T], /) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def wait_for(self, name: str, job: JobCreated | str, /) -> Coroutine[Any, Any, Any]: ...
+    def wait_for(self, name: str, job: Any, /) -> Any:
+        """Suspend until an existing job ends, and return its result. It may have ended already.
 
-        Pass the calls without `await`. The winner is stored, and raises as it would alone. The
-        others are withdrawn: their messages stay unread, and their children are cancelled.
+        `job` is a handle, or an id for an untyped result. Unlike the child of a `call`, that job is
+        never cancelled or replayed with this one. Raises `JobFailed` if it does not succeed.
+        """
+        return self.start_durable().start("wait_for", False, name, job)
+
+    def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
+        """Wait for the first of several waits. Return its name and outcome.
+
+        Pass calls of `receive`, `call`, `wait_for` or `sleep` without `await`. The winner is
+        stored, and raises as it would alone. The others are withdrawn: their messages stay unread,
+        and their children are cancelled.
         """
         winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
         return winner
@@ -435,6 +463,16 @@ class BlockingCalls(BlockingLimitCalls):
     ) -> Any:
         """Like `ExecutionContext.call`."""
         return self._durable.start("call", True, name, job, inherit, streams)
+
+    @overload
+    def wait_for(self, name: str, job: AsyncResult[T], /) -> T: ...
+    @overload
+    def wait_for(self, name: str, job: SyncResult[T], /) -> T: ...
+    @overload
+    def wait_for(self, name: str, job: JobCreated | str, /) -> Any: ...
+    def wait_for(self, name: str, job: Any, /) -> Any:
+        """Like `ExecutionContext.wait_for`."""
+        return self._durable.start("wait_for", True, name, job)
 
     def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
         """Like `ExecutionContext.first`, with a function that returns the async calls."""

@@ -30,6 +30,10 @@ MAX_CHECKPOINT_NAME = 255
 """Maximum length of the name of a checkpoint or a message."""
 RESTART_CHECKPOINT = "$restart"
 """The name of the checkpoint that holds the value of a restart."""
+CLEANUP_CHECKPOINT = "$cleanup"
+"""The name of the checkpoint that precedes those of a clean-up."""
+CONTINUED_CHECKPOINT = "$continued"
+"""The name of a continuation's first checkpoint. Its value has the original's id as "from"."""
 INTERRUPTED = "$cancelled"
 """The error type of the checkpoints that were pending when their execution was cancelled."""
 
@@ -75,7 +79,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
     - `call` creates `job`, and ends with it; with `inherit`, the child gets its parent's
       concurrency key and priority; the items of each of the child's `streams` are copied to the
-      parent's stream that it maps to
+      parent's stream that it maps to; with `awaited_id` in place of `job`, it ends with that
+      existing execution or one-time job, which it never cancels
 
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
@@ -102,6 +107,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     watch: WaitWatch | None = None
     limits: LimitUses | None = None
     settle: bool = False
+    awaited_id: Annotated[str, Meta(min_length=1, max_length=64)] | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -287,6 +293,13 @@ class SleepEnded(Answer, frozen=True, kw_only=True):
     applied_index: int
 
 
+class ContinueRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """The optional body of a request to continue an ended execution as a new job."""
+
+    from_checkpoint: CheckpointName | None = None
+    """Leave out this checkpoint and all later ones, so that their steps run again."""
+
+
 class CheckpointView(Answer, frozen=True, kw_only=True):
     """A checkpoint with its times. `value` is as in `Checkpoint`, but without a task's types."""
 
@@ -305,6 +318,8 @@ class CheckpointView(Answer, frozen=True, kw_only=True):
     error: ChildError | None = None
     limits: LimitUses | None = None
     """Set for the sleep of an acquisition: those of its limits that the caller may see."""
+    awaited: bool = False
+    """`child_id` is a job for which the execution only waits, and which it does not own."""
 
 
 class CheckpointList(Answer, frozen=True, kw_only=True):

@@ -54,7 +54,14 @@ from timeball.client.tasks.options import (
     with_start,
 )
 from timeball.client.tasks.result_type import ResultType
-from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, bind, result_of
+from timeball.client.tasks.results import (
+    JobsOf,
+    SyncTaskJob,
+    TaskJob,
+    bind,
+    result_of,
+    warn_if_blocking,
+)
 from timeball.client.tasks.schedules import ScheduleMethods
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
@@ -335,11 +342,13 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 raise NotFound(f"task {self.name!r} has no job {execution_id!r}")
             return result_of(self.name, self._result_type, execution)
 
+        warn_if_blocking(self.name, self.queue, wait_limit(wait_ms))
         poll = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
         return then(client, poll, own_result)
 
     def _result(self, client: Client | SyncClient, execution_id: str, *, wait_ms: Duration) -> Any:
         """Like `result`, for a handle, whose job is known to be this task's."""
+        warn_if_blocking(self.name, self.queue, wait_ms)
         poll = partial(client.wait, execution_id, wait_ms=wait_ms)
         return then(client, poll, partial(result_of, self.name, self._result_type))
 

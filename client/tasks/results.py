@@ -46,8 +46,9 @@ from timeball.client.messages import (
     clip,
 )
 from timeball.client.messages.durations import either
+from timeball.client.running import calling_execution
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
-from timeball.client.times import Duration
+from timeball.client.times import Duration, duration_ms
 
 _RELAY_WAIT_MS = 100
 
@@ -113,6 +114,17 @@ def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
     if execution.state != "succeeded":
         raise TaskFailed(task, execution)
     return decode(execution.result, execution.result_types)
+
+
+def warn_if_blocking(task: str, queue: str, wait_ms: Duration) -> None:
+    """Warn a running task that waits for a result from its own queue, whose slots it may fill."""
+    context = calling_execution()
+    if context and context.queue == queue and duration_ms(wait_ms, "wait_ms") > 0:
+        context.warn(
+            f"the task holds a slot while it waits for the result of {task!r} from its own queue. "
+            "If all slots wait like this, that job never runs. Use `await run.wait_for(name, job)` "
+            "or `run.sync.wait_for(name, job)`, which frees the slot"
+        )
 
 
 class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
@@ -210,6 +222,13 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         client, execution_id = await self._locate()
         changed: PauseChanged = await invoke(client, method, execution_id, **options)
         return changed.status != "finished"
+
+    async def _continue(self, checkpoint: str | None) -> Self:
+        client, execution_id = await self._locate()
+        created = await invoke(
+            client, "continue_execution", execution_id, from_checkpoint=checkpoint
+        )
+        return self.of(created, vars(self)["read"], client)
 
     async def _locate(self) -> tuple[Any, str]:
         """Return a client that reads streams, and the execution. An outbox's row must be sent."""
@@ -318,6 +337,13 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         """
         return run_sync(self._cancel(force))
 
+    def continue_from(self, checkpoint: str | None = None) -> Self:
+        """Continue this ended job as a new one, from its end or from a checkpoint that runs again.
+
+        Return the handle of the new job; see `Client.continue_execution`.
+        """
+        return run_sync(self._continue(checkpoint))
+
     def pause(self, *, reason: str = "") -> bool:
         """Hold the job until `resume`. Return False if it has ended or is cancelled.
 
@@ -402,6 +428,10 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncTaskJob.cancel`."""
         return await self._cancel(force)
+
+    async def continue_from(self, checkpoint: str | None = None) -> Self:
+        """Like `SyncTaskJob.continue_from`."""
+        return await self._continue(checkpoint)
 
     async def pause(self, *, reason: str = "") -> bool:
         """Like `SyncTaskJob.pause`."""

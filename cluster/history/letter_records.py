@@ -79,7 +79,7 @@ async def record_of(
     if related:
         record = msgspec.msgpack.encode(Family(record, related))
     is_durable = related or table is not None
-    return await _staged(call, record) if is_durable else record, len(record)
+    return await staged(call, record) if is_durable else record, len(record)
 
 
 async def children_of(call: ScopedCall, table: ExecutionTable | None) -> list[Related]:
@@ -90,7 +90,7 @@ async def children_of(call: ScopedCall, table: ExecutionTable | None) -> list[Re
 async def family_of(call: ScopedCall, workflow: Workflow) -> bytes:
     """Return what `RetryWorkflow` carries for the durable steps that it resumes."""
     related = await _steps_of(call, workflow)
-    return await _staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
+    return await staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
 
 
 async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
@@ -169,7 +169,8 @@ async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
     return await _related(call, steps)
 
 
-async def _staged(call: ScopedCall, record: bytes) -> bytes:
+async def staged(call: ScopedCall, record: bytes) -> bytes:
+    """Return a small record itself. Stage any other, and return what stands for it."""
     if len(record) <= PART_BYTES:
         return record
     _require_fitting(call, len(record))

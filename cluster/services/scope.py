@@ -21,7 +21,7 @@ from timeball.cluster.state.queries import QueuePredicate, is_visible
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import in_scope, split_scope
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.durable import Checkpoint
+from timeball.cluster.state.schema.durable import Awaited, Checkpoint
 from timeball.cluster.state.schema.operations import AnyOperation, Scoped
 from timeball.cluster.state.schema.workflows import decode_steps
 from timeball.cluster.wire.ids import decode_execution_id
@@ -167,9 +167,16 @@ class ScopedCall:
         job = self.services.state.job(job_id)
         return self.scope.allows(table.last_queue(job_id) if job is None else job.queue)
 
+    def may_see_awaited(self, awaited: Awaited) -> bool:
+        """Return whether the caller may see a job for which an execution waits, or has waited."""
+        job = None if self.scope is None else self.services.state.job(awaited.job)
+        return self.may_use(awaited.queues[-1] if job is None else job.queue)
+
     def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool:
         """Return whether a worker gets a checkpoint. It gets the calls that it could have made."""
         table = execution.table
+        if self.scope is not None and checkpoint.awaited is not None:
+            return any(map(self.scope.allows, checkpoint.awaited.queues))
         if self.scope is None or checkpoint.child is None or table is None:
             return True
         job_id = checkpoint.child[0]

@@ -42,7 +42,7 @@ PAGES = {
         {
             CLIENT: "StreamReader SyncStreamReader "
             "Acquired SyncAcquired "
-            "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
+            "BlockingCalls Snooze Suspended ChildFailed JobFailed ReceiveTimeout CheckpointError "
             "CheckpointMismatch BlockTimeout"
         },
     ),

@@ -72,7 +72,8 @@ def _omitted(count: int, what: str) -> str:
 
 
 def _outcome(checkpoint: CheckpointView) -> str:
-    parts = [f"child {checkpoint.child_id}"] if checkpoint.child_id else []
+    noun = "job" if checkpoint.awaited else "child"
+    parts = [f"{noun} {checkpoint.child_id}"] if checkpoint.child_id else []
     if error := checkpoint.error:
         parts += [error.state, error.error_type or error.reason, error.message]
     elif checkpoint.status == "done" and checkpoint.kind != "sleep":
@@ -126,6 +127,21 @@ def end_sleep(cli: CliContext, /, execution_id: str, name: str | None) -> None:
     cli.run(
         lambda client: client.end_sleep(execution_id, name),
         lambda ended: f"ended the sleep of {ended.execution_id}",
+    )
+
+
+@click.command(name="continue")
+@click.argument("execution_id")
+@option("--from-checkpoint", "Run this checkpoint and all later ones again.")
+@with_client
+def continue_execution(cli: CliContext, /, execution_id: str, **options: Any) -> None:
+    """Submit a new job that has the checkpoints of a dead, cancelled or succeeded execution.
+
+    The original stays as it is. The new job goes on from its end, without its clean-up.
+    """
+    cli.run(
+        lambda client: client.continue_execution(execution_id, **options),
+        lambda created: f"continues as {created.execution_id}",
     )
 
 

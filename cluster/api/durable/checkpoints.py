@@ -7,6 +7,7 @@ invalid item is refused on its own, because a batch mixes the items of unrelated
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -17,6 +18,7 @@ from timeball.client import messages
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
+    Overloaded,
     PermissionDenied,
     TimeballError,
     TooLarge,
@@ -24,6 +26,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.durable.acquisitions import acquire_result, parse_acquire
+from timeball.cluster.api.durable.awaited import Found, find_awaited, parse_wait
 from timeball.cluster.api.durable.watches import parse_watch, render_watch
 from timeball.cluster.api.encoding.payloads import pack_at_level, pack_value
 from timeball.cluster.api.endpoints.reports import (
@@ -98,7 +101,8 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
 )
 async def write_checkpoints(call: ApiCall) -> messages.CheckpointResults:
     items: list[messages.CheckpointWrite] = call.body().items
-    outcomes = await _propose(call, items, _parse_write, operations.WriteCheckpoints)
+    parse = partial(_parse_write, awaited=await find_awaited(call, items))
+    outcomes = await _propose(call, items, parse, operations.WriteCheckpoints)
     count = count_fitting(map(_echoed_bytes, outcomes))
     results = [_render_write(call, *pair) for pair in zip(items[:count], outcomes, strict=False)]
     return messages.CheckpointResults(results)
@@ -154,7 +158,7 @@ async def _propose(
 
 
 def _parse_write(
-    call: ApiCall, item: messages.CheckpointWrite
+    call: ApiCall, item: messages.CheckpointWrite, awaited: Found
 ) -> tuple[CheckpointWrite | Written, int]:
     if item.watch is not None:
         return parse_watch(call, item, item.watch), _OVERHEAD_BYTES
@@ -167,6 +171,8 @@ def _parse_write(
         raise InvalidRequest.at("inherit", "allowed only for the kind 'call'")
     if item.streams and item.kind != "call":
         raise InvalidRequest.at("streams", "allowed only for the kind 'call'")
+    if item.awaited_id and item.kind != "call":
+        raise InvalidRequest.at("awaited_id", "allowed only for the kind 'call'")
     kind = _KINDS[item.kind]
     head = (*call.identity(item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
@@ -185,6 +191,11 @@ def _parse_write(
             if not call.may_resume(execution, execution.table.checkpoints[item.name]):
                 raise PermissionDenied(_OTHER_QUEUE)
             return CheckpointWrite(*head), size  # a poll, whose job must not matter any more
+        if item.awaited_id:
+            wait, more = parse_wait(
+                call, item, CheckpointWrite(*head, call_hash=call_hash), awaited
+            )
+            return wait, size + more
         child = _parse_child(call, item.job)
         if item.inherit and execution is not None:
             child = _inheriting(child, execution)
@@ -324,7 +335,7 @@ def _render_write(
         return messages.CheckpointResult(shown_id, "stale", 409, problem=problem)
     if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
         outcome = write_error(call.services.state, outcome, _queue_of(call, item))
-    elif isinstance(outcome, Written) and outcome.checkpoint and outcome.checkpoint.child:
+    elif isinstance(outcome, Written) and outcome.checkpoint and item.kind == "call":
         execution = call.services.state.execution(*call.identity(item.execution_id))
         if execution and not call.may_resume(execution, outcome.checkpoint):
             outcome = PermissionDenied(_OTHER_QUEUE)  # another request has just made the call
@@ -404,6 +415,8 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
                 f" messages, or of {durable.MAX_MAILBOX_BYTES >> 20} MiB: send again when it has"
                 " received some"
             )
+        case WriteStatus.NO_ROOM if written.refusal is ChangeStatus.OUTDATED:
+            return Overloaded("the awaited job has just moved to the archive: ask again")
         case WriteStatus.NO_ROOM:
             assert written.refusal is not None
             return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])

@@ -244,12 +244,9 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     job = await _find_original(call)
     call.require_limits_of(job)
     await services.time_slice.wait_for_turn()
-    payload = _payload(job, body)
+    payload = edited_payload(job, job.payload, body)
     await services.time_slice.wait_for_turn()
-    settings = render_settings(call, job, job.options)
-    settings["tags"] = tuple(tag for tag in job.options.tags if not tag.startswith(_OWN_TAGS))
-    settings["task"] = "" if called_task(payload) else job.options.task
-    copy = messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
+    copy = copy_of(call, job, payload)
     parser = JobParser(call, request_id, checksummed=True)
     parsed = parser.build(copy, "")
     if copy.limits and (body.args or body.remove or body.payload is not msgspec.UNSET):
@@ -257,6 +254,14 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     pending = PendingCreate(call, request_id, parsed, parser.checksum)
     await all_results([pending.promise])
     return pending.finish()
+
+
+def copy_of(call: ApiCall, job: Job, payload: Any) -> messages.NewJob:
+    """Return a one-time job with another's settings, without its key, debounce and `expires_at`."""
+    settings = render_settings(call, job, job.options)
+    settings["tags"] = tuple(tag for tag in job.options.tags if not tag.startswith(_OWN_TAGS))
+    settings["task"] = "" if called_task(payload) else job.options.task
+    return messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
 
 
 async def _find_original(call: ApiCall) -> Job:
@@ -274,15 +279,16 @@ async def _find_original(call: ApiCall) -> Job:
     return job
 
 
-def _payload(job: Job, body: messages.RerunRequest) -> Any:
+def edited_payload(job: Job, payload: bytes, body: messages.RerunRequest) -> Any:
+    """Return the payload of a copy of `job`, given that of the original."""
     if body.payload is not msgspec.UNSET:
         if body.args is not None or body.remove:
             raise InvalidRequest.at("payload", "cannot be combined with `args` or `remove`")
-        return with_payload(job.payload, _checked(body.payload, "payload"))
+        return with_payload(payload, _checked(body.payload, "payload"))
     changed = _checked(body.args, "args")
     if not isinstance(changed, dict | None):
         raise InvalidRequest.at("args", 'expected arguments by name, such as {"order": 1042}')
-    new = with_arguments(msgspec.msgpack.decode(job.payload), changed or {}, body.remove)
+    new = with_arguments(msgspec.msgpack.decode(payload), changed or {}, body.remove)
     if called_task(new) and isinstance(new.get("args"), dict) and "$inputs" in new["args"]:
         raise Conflict(f"job {job.id} takes the results of other steps: retry its workflow")
     return new

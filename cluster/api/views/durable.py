@@ -23,7 +23,12 @@ from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema import durable
-from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.durable import (
+    Awaited,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+)
 from timeball.cluster.state.schema.streams import Chunk
 from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
@@ -51,6 +56,8 @@ class Caller(Protocol):
     def may_see_relative(self, table: ExecutionTable, job_id: int) -> bool: ...
 
     def may_use_limit(self, name: str) -> bool: ...
+
+    def may_see_awaited(self, awaited: Awaited) -> bool: ...
 
     def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool: ...
 
@@ -153,6 +160,7 @@ def checkpoint_view(
         message=checkpoint.message,
         child_id=_child_id(checkpoint),
         error=_child_error(checkpoint),
+        awaited=checkpoint.awaited is not None,
         limits=_limits_of(caller, checkpoint),
     )
 
@@ -213,6 +221,8 @@ def parent_id(caller: Caller, table: ExecutionTable) -> str | None:
 
 
 def _as_shown(caller: Caller, table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint:
+    if checkpoint.awaited is not None and not caller.may_see_awaited(checkpoint.awaited):
+        return replace(checkpoint, awaited=None, value=b"", error=None)
     if checkpoint.child is None or caller.may_see_relative(table, checkpoint.child[0]):
         return checkpoint
     return replace(checkpoint, child=None, value=b"", error=None)
@@ -223,11 +233,15 @@ def _deadline_ms(checkpoint: Checkpoint) -> int:
 
 
 def _child_id(checkpoint: Checkpoint) -> str:
-    child = checkpoint.child
+    child, awaited = checkpoint.child, checkpoint.awaited
+    if awaited is not None and awaited.job:
+        child = awaited.job, awaited.nominal_ms
     return "" if child is None else encode_execution_id(str(child[0]), child[1])
 
 
 def _is_in_another_queue(parent: Execution | None, checkpoint: Checkpoint) -> bool:
+    if checkpoint.awaited is not None and parent is not None:
+        return checkpoint.awaited.queues[-1] != parent.job.queue
     if checkpoint.child is None or parent is None or parent.table is None:
         return False
     return parent.table.last_queue(checkpoint.child[0]) not in ("", parent.job.queue)

@@ -1,0 +1,99 @@
+"""The endpoint that continues an ended execution as a new job."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, QueueDraining, Unavailable
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.endpoints.triggers import copy_of, edited_payload
+from timeball.cluster.api.errors import BEYOND_LIMITS, conflict_at, refusal_error
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.writes import Write
+from timeball.cluster.history.continuations import continued_table
+from timeball.cluster.history.letter_records import exclusive_letters, staged
+from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.sizes import Usage
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import ContinueExecution
+from timeball.cluster.state.schema.results import ChangeStatus, Continued
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.wire.ids import encode_execution_id, execution_state
+
+endpoints = Endpoints("durable tasks")
+
+_MAX_READS: Final = 3
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/continue",
+    summary="Submit a new job that has the checkpoints of an ended execution",
+    permission=permissions.SUBMIT,
+    idempotent=True,
+    body=messages.ContinueRequest,
+    body_required=False,
+    replies={200: Reply(messages.JobCreated, "The new job, which is due immediately.")},
+    problems=(Conflict, QueueDraining, LIMIT_REACHED),
+)
+async def continue_execution(call: ApiCall) -> messages.JobCreated:
+    services = call.services
+    services.require_level(feature_levels.CONTINUATIONS, "continuing an execution")
+    write = Write(call, Continued)
+
+    async def attempt() -> Continued:
+        services.require_capacity()
+        for _ in range(_MAX_READS):
+            async with exclusive_letters(services):  # only one record can be staged
+                result = await _propose(call, write)
+            if result.status is not ChangeStatus.OUTDATED:
+                return result
+        raise Unavailable("the execution's children changed while it was being copied: try again")
+
+    result = await write.run(attempt)
+    if result.status is not ChangeStatus.CHANGED:
+        raise InvalidRequest.at("body", BEYOND_LIMITS)
+    execution_id = encode_execution_id(str(result.job), result.nominal_ms)
+    warnings = write.context.splitlines()
+    return messages.JobCreated("created", str(result.job), execution_id, warnings=warnings)
+
+
+async def _propose(call: ApiCall, write: Write[Continued]) -> Continued:
+    services = call.services
+    body: messages.ContinueRequest = call.body()
+    ended = await _find_original(call, body.from_checkpoint or "")
+    job = ended.job
+    call.require_limits_of(job)
+    copy = copy_of(call, job, edited_payload(job, payload_of(ended), messages.RerunRequest()))
+    new = JobParser(call).build(copy, "").job
+    await services.time_slice.wait_for_turn()
+    table = msgspec.msgpack.encode(await continued_table(call, ended, body.from_checkpoint or ""))
+    write.context = "\n".join(call.warnings)
+    # Staging a large table in vain would fill the log.
+    if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
+        raise refusal_error(services.state, WorkflowResult(no_room), [job.queue])
+    result = await write.propose(ContinueExecution(new, await staged(call, table)))
+    if result.status not in (ChangeStatus.CHANGED, ChangeStatus.OUTDATED, ChangeStatus.INVALID):
+        refusal = WorkflowResult(result.status, subject=result.subject)
+        raise refusal_error(services.state, refusal, [job.queue])
+    return result
+
+
+async def _find_original(call: ApiCall, from_checkpoint: str) -> Execution:
+    text = call.request.parameters["execution_id"]
+    ended = await require_execution(call, text)
+    if ended.job.options.workflow is not None:
+        raise Conflict(f"execution {text} runs a workflow: retry that workflow")
+    if ended.state not in TERMINAL:
+        state = execution_state(ended)
+        raise Conflict(f"execution {text} has not ended ({state}): wait for it, or cancel it")
+    if from_checkpoint and (ended.table is None or from_checkpoint not in ended.table.checkpoints):
+        detail = f"execution {text} has no checkpoint {from_checkpoint!r}: list its checkpoints"
+        raise conflict_at("from_checkpoint", detail)
+    return ended

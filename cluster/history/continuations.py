@@ -1,0 +1,179 @@
+"""Chooses the table with which a new job continues an ended execution.
+
+It is the table of a replayed dead letter, with three differences. A clean-up is left out. The
+original keeps its children, so the new job only waits for them. And the first checkpoint,
+`$continued`, names the original.
+"""
+
+from __future__ import annotations
+
+from itertools import dropwhile
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import PermissionDenied
+from timeball.client.messages import CLEANUP_CHECKPOINT, CONTINUED_CHECKPOINT
+from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.apply.durable.endings import ending_of, with_ending
+from timeball.cluster.state.apply.durable.waiters import waiting_instead
+from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.streams import Streams
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.durable import (
+    INTERRUPTED,
+    MAX_CHECKPOINTS,
+    OWN_PREFIX,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+    TableRecord,
+)
+from timeball.cluster.wire.ids import encode_execution_id
+
+_PENDING: Final = CheckpointStatus.PENDING
+_NAMES_SHOWN: Final = 5
+
+
+async def continued_table(call: ScopedCall, ended: Execution, from_checkpoint: str) -> TableRecord:
+    """Return the new job's table, and set the warnings of `call`. Raises PermissionDenied."""
+    old, call.warnings = ended.table or ExecutionTable(), ()
+    record = old.stored()  # a dead letter may change while the archive is read
+    record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
+    table = ExecutionTable.from_record(record)
+    cut = list(
+        dropwhile(lambda x: x not in (from_checkpoint, CLEANUP_CHECKPOINT), table.checkpoints)
+    )
+    _warn_of_cleanup(call, table, from_checkpoint)
+    failures = () if ended.state is ExecutionState.SUCCEEDED else record.recent_failures
+    dropped, retried = set(cut), set(failures)
+    unfinished = [
+        one
+        for one in record.checkpoints
+        if one.name not in dropped and (one.name in retried or _was_waiting(one))
+    ]
+    _require_access(call, [*unfinished, *(table.checkpoints[name] for name in cut)])
+    dropped |= await _reopen(call, table, unfinished)
+    table.drop(dropped | {CONTINUED_CHECKPOINT})
+    streams = None if table.streams is None else _kept_items(table.streams, dropped).stored()
+    origin = _origin(call, ended, old, keeps_keys=not cut)
+    has_room = len(table.checkpoints) < MAX_CHECKPOINTS
+    fits = has_room and table.fits(call.services.state.level, checkpoint_bytes(origin))
+    return TableRecord(
+        checkpoints=[*([origin] if fits else []), *table.checkpoints.values()],
+        messages=table.messages,
+        past_message_ids=record.past_message_ids,
+        streams=streams,
+    )
+
+
+def _was_waiting(checkpoint: Checkpoint) -> bool:
+    error = checkpoint.error
+    return checkpoint.status is _PENDING or (error is not None and error.error_type == INTERRUPTED)
+
+
+def _warn_of_cleanup(call: ScopedCall, table: ExecutionTable, from_checkpoint: str) -> None:
+    names = list(dropwhile(CLEANUP_CHECKPOINT.__ne__, table.checkpoints))
+    undoing = [name for name in names if not name.startswith(OWN_PREFIX)]
+    if undoing and from_checkpoint in ("", *names):
+        call.warnings += (
+            f"the original has cleaned up ({', '.join(map(repr, undoing[:_NAMES_SHOWN]))}), but the"
+            " new job counts the steps before that as done: if the clean-up has undone one, cancel"
+            " the new job with force, and continue from that step's checkpoint",
+        )
+
+
+def _require_access(call: ScopedCall, changed: list[Checkpoint]) -> None:
+    """The new job would make these calls again, or get their outcomes."""
+    for one in changed:
+        if one.awaited is not None and not call.may_see_awaited(one.awaited):
+            raise PermissionDenied(
+                f"the new job would make call {one.name!r} again, and this API key may not use the"
+                " queue of that call's job"
+            )
+
+
+async def _reopen(call: ScopedCall, table: ExecutionTable, waits: list[Checkpoint]) -> set[str]:
+    """Keep the end of each sleep, and each child that can still give a result. Return the rest."""
+    state, dropped = call.services.state, set()
+    children = await _children(call, waits)
+    for one in waits:
+        pending = replace(one, status=_PENDING, finished_ms=0, error=None)
+        child = children.get(one.name)
+        if child is not None and child.state is ExecutionState.SUCCEEDED:
+            ending = ending_of(child, "child")
+            done = with_ending(state.level, table, pending, ending, has_memory=True)
+            table.put(replace(done, finished_ms=child.finished_ms))
+        elif one.kind is CheckpointKind.SLEEP or (child is not None and _goes_on(child)):
+            table.put(pending)
+        else:
+            dropped.add(one.name)
+            _warn_of_new_child(call, one.name, child)
+    return dropped
+
+
+async def _children(call: ScopedCall, waits: list[Checkpoint]) -> dict[str, Execution]:
+    """Find the children of these calls in memory and in the archive, by the name of the call."""
+    state, found = call.services.state, {}
+    names = {
+        (one.awaited.job, one.awaited.nominal_ms): one.name
+        for one in waits
+        if one.awaited is not None and one.awaited.was_called
+    }
+    for identity, name in list(names.items()):
+        if (job := state.job(identity[0])) is not None:
+            found[name] = state.executions_of(job)[0]
+            del names[identity]
+    async for identity, archived in read_archived(call, list(names)):
+        if archived is not None:
+            found[names[identity]] = archived.execution
+    return {name: child for name, child in found.items() if call.may_see(child.job)}
+
+
+def _goes_on(child: Execution) -> bool:
+    is_abandoned = child.table is not None and child.table.abandoned
+    return not (child.state in TERMINAL or child.cancel_requested or is_abandoned)
+
+
+def _warn_of_new_child(call: ScopedCall, name: str, child: Execution | None) -> None:
+    if child is None or child.table is None or not child.table.checkpoints:
+        return
+    if child.state is ExecutionState.DEAD and len(call.warnings) < _NAMES_SHOWN:
+        call.warnings += (
+            f"call {name!r} gets a new child, without the checkpoints of the dead letter"
+            f" {_id_of(child)}: to keep those, replay that child before you continue its parent",
+        )
+
+
+def _kept_items(streams: Streams, dropped: set[str]) -> Streams:
+    """The new job writes again what no kept checkpoint follows."""
+    streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
+    for stream in streams.by_name.values():
+        stream.cut(stream.kept)
+    streams.last_append, streams.shared, streams.is_full = (0, 0), (), streams.stays_full
+    return streams
+
+
+def _origin(
+    call: ScopedCall, ended: Execution, table: ExecutionTable, *, keeps_keys: bool
+) -> Checkpoint:
+    """A step that was in flight may have had its effect, so it must get the same key again.
+
+    Steps that run a second time on purpose need new keys, and so do those after a clean-up.
+    """
+    value = {"from": _id_of(ended)}
+    earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
+    if keeps_keys:
+        inherited = None if earlier is None else msgspec.msgpack.decode(earlier.value)
+        is_inherited = isinstance(inherited, dict) and "keys" in inherited
+        value["keys"] = inherited["keys"] if is_inherited else f"{value['from']}/{table.generation}"
+    head = CONTINUED_CHECKPOINT, CheckpointKind.VALUE, CheckpointStatus.DONE
+    now_ms = call.services.state.log_time_ms
+    return Checkpoint(*head, now_ms, now_ms, msgspec.msgpack.encode(value))
+
+
+def _id_of(execution: Execution) -> str:
+    return encode_execution_id(str(execution.job.id), execution.nominal_ms)

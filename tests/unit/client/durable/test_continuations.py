@@ -1,0 +1,191 @@
+"""Continuing an ended run as a new job, with a real node and worker in virtual time."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from timeball.client import Conflict, NonRetryable, TaskFailed, Worker, current_execution, task
+from timeball.client.testing import ImmediateCluster, VirtualCluster
+
+HOUR = timedelta(hours=1)
+done: list[str] = []
+keys: list[str] = []
+broken: set[str] = set()
+
+
+@pytest.fixture(autouse=True)
+def _fresh():
+    for each in (done, keys, broken):
+        each.clear()
+
+
+def perform(name: str) -> str:
+    run = current_execution()
+    done.append(name)
+    keys.append(run.checkpoint_key)
+    run.write("log", name)
+    if name in broken:
+        raise NonRetryable(name)
+    return name
+
+
+async def step(name):
+    return await current_execution().checkpoint(name, perform, name)
+
+
+@task
+async def pack() -> str:
+    await step("wrap")
+    await current_execution().sleep("dry", timedelta(seconds=100))
+    return await step("label")
+
+
+@task(cleanup_timeout=HOUR)
+async def order() -> str:
+    run = current_execution()
+    await step("charge")
+    try:
+        approver = await run.receive("approval", str)
+    except asyncio.CancelledError:
+        if run.cleaning_up:
+            await step("refund")
+        raise
+    await asyncio.gather(run.call("pack", pack.step()), step("invoice"))
+    return f"{await step('ship')} for {approver}"
+
+
+@asynccontextmanager
+async def ordered(*, is_approved=True):
+    async with VirtualCluster(patience_s=60, temporary_store=False) as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[order, pack]):
+            job = await order.submit(client)
+            if is_approved:
+                await job.send_message("approval", "ann")
+            await asyncio.sleep(10)
+            yield client, job
+
+
+async def everything_of(client, job):
+    listed = [each async for each in client.checkpoints(job.id)]
+    return await client.execution(job.id), listed, [each async for each in job.stream("log")]
+
+
+async def died(job):
+    with pytest.raises(TaskFailed):
+        await job.result()
+    broken.clear()
+    done.clear()
+
+
+async def test_a_dead_run_goes_on_from_its_end_and_stays_as_it_was():
+    broken.add("ship")
+    async with ordered() as (client, job):
+        await died(job)
+        before, key = await everything_of(client, job), keys[-1]
+        continued = await job.continue_from()
+        assert await continued.result() == "ship for ann"
+        assert (done, keys[-1]) == (["ship"], key)
+        assert [each async for each in continued.stream("log")] == ["charge", "invoice", "ship"]
+        assert await everything_of(client, job) == before
+        origin = await anext(client.checkpoints(continued.id))
+        assert (origin.name, origin.value["from"]) == ("$continued", job.id)
+
+
+async def test_a_step_keeps_its_key_through_several_continuations():
+    broken.add("charge")
+    async with ordered() as (_, job):
+        for _ in range(2):
+            with pytest.raises(TaskFailed):
+                await job.result()
+            job = await job.continue_from()
+        await died(job)
+        assert keys == [keys[0]] * 3
+
+
+async def test_a_succeeded_run_repeats_its_steps_from_a_checkpoint_with_new_keys():
+    async with ordered() as (_, job):
+        await job.result()
+        done.clear()
+        continued = await job.continue_from("approval")
+        assert await continued.result() == "ship for ann"
+        assert sorted(done) == ["invoice", "label", "ship", "wrap"]
+        assert len(set(keys)) == len(keys)
+        assert [each async for each in continued.stream("log")] == ["charge", "invoice", "ship"]
+        done.clear()
+        assert await (await job.continue_from()).result() == "ship for ann"
+        assert not done
+
+
+async def test_a_cancelled_run_goes_on_without_its_cleanup_and_with_a_warning():
+    async with ordered(is_approved=False) as (_, job):
+        await job.cancel()
+        await died(job)
+        continued = await job.continue_from()
+        assert "has cleaned up ('refund')" in continued.warnings[0]
+        await asyncio.sleep(10)
+        await continued.cancel()
+        await asyncio.sleep(10)
+        assert done == ["refund"]
+        assert len(set(keys)) == len(keys)
+        again = await job.continue_from()
+        await again.send_message("approval", "bob")
+        assert await again.result() == "ship for bob"
+
+
+@pytest.mark.parametrize("has_child_ended", [False, True])
+async def test_the_new_job_gets_the_result_of_a_child_of_the_original(has_child_ended):
+    broken.add("invoice")
+    async with ordered() as (_, job):
+        await died(job)
+        await asyncio.sleep(200 * has_child_ended)
+        assert await (await job.continue_from()).result() == "ship for ann"
+        assert sorted(done) == ["invoice", "label", "ship"]
+
+
+async def test_cancelling_the_new_job_leaves_the_children_of_the_original():
+    broken.add("invoice")
+    async with ordered() as (_, job):
+        await died(job)
+        continued = await job.continue_from()
+        await asyncio.sleep(10)
+        await continued.cancel(force=True)
+        await asyncio.sleep(200)
+        assert done == ["invoice", "label"]
+
+
+async def test_a_child_that_has_died_is_created_again_with_a_warning():
+    broken.add("label")
+    async with ordered() as (_, job):
+        await died(job)
+        continued = await job.continue_from()
+        assert "replay that child before" in continued.warnings[0]
+        await continued.result()
+        assert done == ["wrap", "label", "ship"]
+
+
+async def test_a_sleep_keeps_its_end():
+    async with ordered(is_approved=False) as (client, _):
+        job = await pack.submit(client)
+        await asyncio.sleep(80)
+        await job.cancel()
+        assert await (await job.continue_from()).result(wait=timedelta(seconds=30)) == "label"
+
+
+async def test_an_unfinished_run_and_an_unknown_checkpoint_are_refused():
+    async with ordered() as (_, job):
+        with pytest.raises(Conflict, match="has not ended"):
+            await job.continue_from()
+        await job.result()
+        with pytest.raises(Conflict, match="has no checkpoint 'pay'"):
+            await job.continue_from("pay")
+
+
+def test_plain_code_continues_a_run_in_an_inline_test():
+    with ImmediateCluster():
+        job = pack.enqueue()
+        job.result()
+        assert job.continue_from("label").result() == "label"
+    assert done == ["wrap", "label", "label"]
