@@ -35,6 +35,19 @@ async def concurrency_keys(session: Session, count: int) -> None:
     await session.complete(held + await session.claim_many(count))
 
 
+async def limit_keys(session: Session, count: int) -> None:
+    """Two jobs for each key of a named limit; the second waits until the limit is raised."""
+    path, rate = "/v1/limits/tenant", {"executions": 2, "per_ms": 3_600_000}
+    await session.request("PATCH", path, {"max_concurrency": 1, "rate_limit": rate})
+    keys = [{"limits": [{"name": "tenant", "key": f"t-{number}"}]} for number in range(count)]
+    await session.come_due_together(keys + keys)
+    held = await session.claim_many(count)
+    await session.observe()
+    await session.request("GET", f"{path}/keys")
+    await session.request("PATCH", path, {"max_concurrency": 2})
+    await session.complete(held + await session.claim_many(count))
+
+
 async def partition_keys(session: Session, count: int) -> None:
     """One job for each key."""
     await session.come_due_together([{"partition_key": f"t-{number}"} for number in range(count)])
@@ -86,6 +99,7 @@ DIMENSIONS: Final = {
     "queues": Dimension(queues, 10_000),
     "requires": Dimension(requires, 10_000),
     "concurrency-keys": Dimension(concurrency_keys, 20_000),
+    "limit-keys": Dimension(limit_keys, 100_000),
     "partition-keys": Dimension(partition_keys, 50_000),
     "tags": Dimension(tags, 50_000),
     "workers": Dimension(workers, 5_000),

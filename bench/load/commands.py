@@ -100,6 +100,18 @@ _pending = option(
     click.IntRange(0, 20_000_000),
     default=0,
 )
+_limit_keys = option(
+    "--limit-keys",
+    "Give the jobs a named limit with this many keys, which they use in turn and never exhaust.",
+    click.IntRange(0, 10_000_000),
+    default=0,
+)
+_limit_backlog = option(
+    "--limit-backlog",
+    "Number of additional due jobs in the same queue, which wait for one more key of that limit.",
+    click.IntRange(0, 10_000_000),
+    default=0,
+)
 _kill = option(
     "--kill-leader-every",
     "Kill the leader (SIGKILL) and restart it at this interval, in seconds.",
@@ -165,7 +177,7 @@ _search = combined(_p99, _from, _to, _seconds, _warmup, _generators, _client_opt
 
 @bench.command("fire-lag")
 @combined(_open_loop, _pending, _client_options, _kill, _snapshot, _secure, _archive)
-@combined(_urls, _plot_file, _json_file)
+@combined(_limit_keys, _limit_backlog, _urls, _plot_file, _json_file)
 def fire_lag(**given: Any) -> None:
     """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
@@ -175,7 +187,7 @@ def fire_lag(**given: Any) -> None:
 
 
 @bench.command()
-@combined(_search, _urls, _plot_file, _json_file)
+@combined(_search, _limit_keys, _urls, _plot_file, _json_file)
 def peak(**given: Any) -> None:
     """Find the highest sustainable rate. Each rate is tried on a new cluster."""
     _run("Peak", peaks.peak, **given)
@@ -270,6 +282,8 @@ def _run(
         raise click.UsageError(f"{own} starts its own cluster, so it cannot be used with --urls")
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
+    if options.client == "library" and options.limit_keys:
+        raise click.UsageError("--limit-keys requires --client raw")
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
     result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))

@@ -15,6 +15,7 @@ import msgspec
 Mode = Literal["steady", "preloaded"]
 ClientKind = Literal["raw", "library"]
 
+LIMIT = "bench"
 NUMBER_DIGITS = 10
 PAYLOAD_CHARACTERS = 62
 """With its MessagePack header, the payload takes 64 bytes."""
@@ -43,6 +44,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether each job has an idempotency key, of 36 characters."""
     partition_key: str = ""
     """Empty: each execution is partitioned by its own id."""
+    limit_keys: int = 0
+    """If not 0, the jobs use this many keys of the limit `LIMIT` in turn."""
     total: int
     """Executions, warm-up included."""
     rate: float

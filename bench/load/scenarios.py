@@ -13,7 +13,7 @@ from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples, take_snapshot
 from timeball.bench.load.accounting import out_of_order
 from timeball.bench.load.driver import RESTART_S, Driver, LoadRun, Observed, timed_restart
-from timeball.bench.load.plan import MAX_EXECUTIONS, ClientKind, Mode, Plan
+from timeball.bench.load.plan import LIMIT, MAX_EXECUTIONS, ClientKind, Mode, Plan
 from timeball.bench.load.results import (
     Figures,
     correctness,
@@ -24,7 +24,7 @@ from timeball.bench.load.results import (
     submitter_figures,
     worker_figures,
 )
-from timeball.client.messages import MAX_BATCH
+from timeball.client.messages import MAX_BATCH, LimitUse, NewJob, RateLimit
 from timeball.cluster.dev.time_limits import in_time
 
 QUEUE = "bench"
@@ -46,6 +46,8 @@ PRELOAD_JOBS_PER_S = 5_000
 DELIVERED_PER_S = 20_000
 """A burst is observed for as long as delivery at this rate would take, or for a second."""
 HEADROOM = 1_000_000
+LIMIT_RATE = RateLimit(executions=10**8, per_ms=60_000)
+"""Each key stays active for this period after its latest job."""
 GATHERED_S = 0.01
 MIN_GATHERED = 100
 
@@ -69,6 +71,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     claim: int | None = None
     """Maximum executions per claim. None means 1 if `batch` is 1, otherwise `CLAIM`."""
     pending: int = 0
+    limit_keys: int = 0
+    limit_backlog: int = 0
     kill_leader_every_s: float = 0.0
     snapshot_meanwhile: bool = False
     executions: int = 10_000
@@ -90,7 +94,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     def limits(self) -> dict[str, int]:
         """Cluster limits that are high enough for the run."""
         return {
-            "max_pending": self.pending + self.executions + self.total + HEADROOM,
+            "max_pending": self.pending
+            + self.limit_backlog
+            + self.executions
+            + self.total
+            + HEADROOM,
             "idempotency_keys": self.pending + HEADROOM,
         }
 
@@ -166,6 +174,17 @@ async def fill(driver: Driver, options: Options) -> None:
         )
 
 
+async def _set_up_limit(driver: Driver, queue: str, backlog: int) -> None:
+    """Create a limit that the load never reaches, and a key that is at its limit with a backlog."""
+    client = await driver.runner.client(driver.urls)
+    await client.set_limit(LIMIT, max_concurrency=HEADROOM, rate_limit=LIMIT_RATE)
+    if backlog:
+        await client.set_limit(LIMIT, key=queue, max_concurrency=1)
+        job = NewJob(queue=queue, limits=(LimitUse(LIMIT, queue),))
+        await client.create_many([job] * (backlog + 1))
+        await client.claim(queue=queue, worker="backlog", lease_ms=3_600_000)
+
+
 async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
     """Run the open loop that the options describe."""
     total = options.total
@@ -181,8 +200,11 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
         jobs_per_post=per_post,
         client=options.client,
         concurrency=options.concurrency,
+        limit_keys=options.limit_keys,
         give_up_ms=int(1000 * (options.warmup_s + options.seconds)) if options.give_up else 0,
     )
+    if options.limit_keys or options.limit_backlog:
+        await _set_up_limit(driver, plan.queue, options.limit_backlog)
     lead_ms = _preload_ms(total) if preloaded else plan.ahead_ms + 1_000
     return await LoadRun(driver, plan).observe(
         lead_ms,

@@ -25,12 +25,14 @@ import msgspec
 from timeball.bench.load.generators import submissions
 from timeball.bench.load.generators.submitter import Submitter
 from timeball.bench.load.generators.worker import LoadWorker
-from timeball.bench.load.plan import Plan
+from timeball.bench.load.plan import LIMIT, Plan
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.node import Node, configure_gc
+from timeball.cluster.state.schema.operations import ConfigureLimit
+from timeball.cluster.state.schema.settings import RateLimit
 
 START_MS = 1_800_000_000_000
 ADDRESS = Address("leader", 80)
@@ -107,12 +109,14 @@ class Load(msgspec.Struct):
     short: int
     long: int
     """Sizes of two runs. Their difference excludes the fixed cost of a run."""
+    limit_keys: int = 0
 
 
 LOADS = {
     load.name: load
     for load in (
         Load("batched", 40_000, 400, 500, 20_000, 60_000),
+        Load("limited", 40_000, 400, 200, 20_000, 60_000, limit_keys=100_000),
         Load("steady", 10_000, 100, 500, 10_000, 30_000),
         Load("single", 5_000, 1, 1, 3_000, 8_000),
     )
@@ -130,9 +134,12 @@ async def run(load: Load, executions: int) -> float:
         **{"urls": [], "name": "cost", "queue": "cost", "mode": "steady"},
         **{"total": executions, "rate": float(load.rate), "workers": 1},
         **{"jobs_per_post": load.jobs_per_post},
-        **{"executions_per_claim": load.executions_per_claim},
+        **{"executions_per_claim": load.executions_per_claim, "limit_keys": load.limit_keys},
     }
     plan = msgspec.convert(fields, Plan)
+    if load.limit_keys:
+        rate = RateLimit(10**8, 60_000, 0)
+        await node.group.commit.propose(ConfigureLimit(LIMIT, None, 10**6, rate))
     clock: Any = SimpleNamespace(time_ns=lambda: virtual.now_ms * 1_000_000)
     submissions.time = clock  # by which it sends; real time hardly passes here
     loop = asyncio.get_running_loop()

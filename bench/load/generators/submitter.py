@@ -22,9 +22,9 @@ from timeball.bench.load.generators.http_client import (
     watching,
 )
 from timeball.bench.load.generators.submissions import PRELOADING, Submissions
-from timeball.bench.load.plan import NUMBER_DIGITS, Plan, write_payload
+from timeball.bench.load.plan import LIMIT, NUMBER_DIGITS, Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED
-from timeball.client.messages import At
+from timeball.client.messages import At, LimitUse
 
 NUMBER_SAMPLE = 7_000_000_007
 DUE_SAMPLE_MS = 2**48 + 0x0102_0304_0506
@@ -44,6 +44,7 @@ class _Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     schedule: At
     partition_key: str
     idempotency_key: str | None = None
+    limits: tuple[LimitUse, ...] = ()
 
 
 class _Jobs(msgspec.Struct, frozen=True, gc=False):
@@ -78,22 +79,29 @@ class Jobs:
                 idempotency_key=f"{plan.name}-{digits}".ljust(KEY_CHARACTERS, "k")
                 if plan.keyed
                 else None,
+                limits=(LimitUse(LIMIT, digits),) if plan.limit_keys else (),
             )
         )
         parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
         self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
-        """With places for the number, the due time and, in a key, the number again."""
-        self._keyed = plan.keyed
+        """With places for the number, the due time and the numbers of the keys."""
+        self._keyed, self._limit_keys = plan.keyed, plan.limit_keys
 
     def one(self, number: int, due_ms: int) -> bytes:
         """One job."""
-        due = due_ms.to_bytes(8, "big")
-        return self._template % ((number, due, number) if self._keyed else (number, due))
+        values = (number, due_ms.to_bytes(8, "big"), *((number,) if self._keyed else ()))
+        return self._template % (
+            (*values, number % self._limit_keys) if self._limit_keys else values
+        )
 
     def several(self, numbers: range, dues_ms: Sequence[int]) -> bytes:
         """An array of jobs."""
         dues = [due_ms.to_bytes(8, "big") for due_ms in dues_ms]
-        columns = (numbers, dues, numbers) if self._keyed else (numbers, dues)
+        columns: list[Sequence[object]] = (
+            [numbers, dues, numbers] if self._keyed else [numbers, dues]
+        )
+        if self._limit_keys:
+            columns.append([number % self._limit_keys for number in numbers])
         values = tuple(chain.from_iterable(zip(*columns, strict=True)))
         return b"\xdc" + len(dues).to_bytes(2, "big") + self._template * len(dues) % values
 
