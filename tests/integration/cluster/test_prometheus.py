@@ -129,6 +129,7 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         while (await client.cluster()).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         await run_jobs(client)
+        await client.set_limit("tenant", max_concurrency=1)
 
         attempts = 'sum by (outcome) (timeball_queue_attempts_total{queue="mail"})'
         await values(api, f"sum({attempts}) >= 3")

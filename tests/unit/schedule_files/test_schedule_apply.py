@@ -241,7 +241,7 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     assert f"without a name are left out: {unnamed}" in exported.stderr
     assert 'command = "cat"' in exported.stdout
     applied = schedule("apply all.toml", exported.stdout).stdout
-    assert applied == "0 created, 0 changed, 0 removed, 13 unchanged\n"
+    assert applied == "0 created, 0 changed, 0 removed, 14 unchanged\n"
     own = schedule("export --owner billing").stdout
     applied = schedule("apply own.toml --prune", own).stdout
     assert applied == "0 created, 0 changed, 0 removed, 2 unchanged\n"

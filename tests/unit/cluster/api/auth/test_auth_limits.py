@@ -2,9 +2,10 @@
 
 import pytest
 
-from support.auth_nodes import HOURLY, AuthNodes, read_stream
+from support.auth_nodes import ADMIN, HOURLY, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.client import InvalidRequest
+from timeball.cluster.monitoring import limit_metrics
 
 SECRET = "classified"
 
@@ -167,3 +168,29 @@ async def test_keys_show_their_limits_and_need_queues_to_have_any():
     assert {(one.queues, one.limits) for one in (identity, *listed)} == {(("q",), ("own*",))}
     with pytest.raises(InvalidRequest, match="needs `queues`"):
         await nodes.client().create_api_key("wide", "submit", limits="own-1")
+
+
+@virtual
+async def test_key_without_a_list_of_limits_has_none():
+    nodes, _ = await start()
+    key = await nodes.create_key("plain", "admin", queues=["q"])
+    assert (await nodes.ask(key, "POST", "/v1/jobs", job_with("own-1"))).status == 403
+
+
+@virtual
+async def test_metrics_of_limits_have_bounded_labels(monkeypatch):
+    monkeypatch.setattr(limit_metrics, "LABELLED_LIMITS", 1)
+    nodes, _ = await start()
+    await nodes.admin("PATCH", f"/v1/limits/{SECRET}", {"paused": True})
+    for limit in ("own-1", SECRET, "missing-1", "missing-2"):
+        await nodes.admin("POST", "/v1/jobs", job_with(limit))
+    await lease(nodes, ADMIN)
+    lines = (await nodes.admin("GET", "/metrics")).decode().splitlines()
+    assert {line for line in lines if line.startswith("timeball_limit_") and line[-3] != "0"} == {
+        'timeball_limit_leased_executions{limit="(other)"} 1.0',
+        'timeball_limit_stopped{limit="classified"} 1.0',
+        'timeball_limit_waiting_executions{limit="classified"} 1.0',
+        'timeball_limit_waiting_executions{limit="(undeclared)"} 2.0',
+    }
+    findings = (await nodes.admin("GET", "/v1/attention"))["findings"]
+    assert "Limit missing-1 is not declared" in [each["title"] for each in findings]
