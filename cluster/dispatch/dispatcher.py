@@ -108,9 +108,8 @@ class Dispatcher:
         presence.tags, presence.code = offered, request.code
         if offered or scheduler.declines.waits:
             tasks = tasks_taken(tasks, offered, self._state.draining_versions)
-            request = request.offering(
-                offered.union(scheduler.declines.offer(queue, request.code)), tasks
-            )
+            unlike = scheduler.declines.offer(queue, request.code)
+            request = request.offering(offered.union(unlike) if unlike else offered, tasks)
         return scheduler.claims.claim(request)
 
     def decline(self, token: int, code: str, message: str, wait_ms: int) -> bool:

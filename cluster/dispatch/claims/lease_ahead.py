@@ -90,9 +90,9 @@ def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, 
             break
         for execution in instant:
             queue, options = execution.job.queue, execution.job.options
-            if (
-                options is not NO_OPTIONS and (options.requires or options.limits)
-            ) or (execution.table is not None and execution.table.places):
+            if (options is not NO_OPTIONS and (options.requires or options.limits)) or (
+                execution.table is not None and (execution.table.places or execution.table.pin)
+            ):
                 decided_ms.setdefault(queue, execution.due_ms)
             if queue not in queues:
                 queues[queue] = []

@@ -64,11 +64,8 @@ class ReadyWork:
         for execution in executions:
             job = execution.job
             name, key, one_shot = job.queue, job.partition_key, job.recurrence is None
-            requires, task = (
-                _NO_NEEDS
-                if job.options is NO_OPTIONS and execution.table is None
-                else self.needs(execution)
-            )
+            is_plain = job.options is NO_OPTIONS and execution.table is None
+            requires, task = _NO_NEEDS if is_plain else self.needs(execution)
             if task or requires:
                 demanding[name] = None
                 queue = self._queue_named(name).of(requires, task)
