@@ -36,6 +36,7 @@ from timeball.cluster.api.endpoints import (
     statistics,
     store,
     triggers,
+    versions,
     workers,
     workflows,
 )
@@ -65,6 +66,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *continuations.endpoints,
     *streams.endpoints,
     *workers.endpoints,
+    *versions.endpoints,
     *queues.endpoints,
     *declared_queues.endpoints,
     *limits.endpoints,

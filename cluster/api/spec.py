@@ -47,6 +47,7 @@ PATHS = {
         Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
         Parameter("queue", messages.QueueName, "The queue name.", "path"),
         Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
+        Parameter("version", str, "`APP@VERSION`, such as `shop@1.4`."),
         Parameter("name", messages.JobName, "The name of the resource.", "path"),
     )
 }

@@ -144,7 +144,8 @@ class Observer:
         if reason is None:
             return ""
         # A worker that is not claiming may be between two claims.
-        if reason.stuck and (unserved or not services.dispatcher.workers().has_worker(name)):
+        has_worker = services.dispatcher.workers().has_worker(name)
+        if reason.stuck and (unserved or queue.declined or not has_worker):
             return f"{reason.text}. {ready:,} due"
         cause = self._why_stalled(queue, reason.text, max(for_ms, STALLED_MS))
         return cause and f"{cause}. {ready:,} due"

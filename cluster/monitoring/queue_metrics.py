@@ -93,6 +93,7 @@ class QueueMetrics(Collector):
             depths["waiting_claims"][label] += self._dispatcher.waiting_claims(name)
             unserved = self._dispatcher.waiting_for_worker(name) if counts.tasks else {}
             depths["unserved_executions"][label] += sum(unserved.values())
+            depths["unserved_executions"][label] += sum(self._dispatcher.declined(name).values())
             due_ms = self._dispatcher.oldest_due_ms(name)
             if due_ms is not None:
                 self._oldest_ms[label] = min(due_ms, self._oldest_ms.get(label, due_ms))

@@ -68,6 +68,8 @@ def queue_view(
         held_back_by=held_back_by if serving else None,
         waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
         waiting_for_room=dispatcher.waiting_for_room(name),
+        declined=dispatcher.declined(name),
+        draining_versions=dispatcher.draining_in(name),
         waiting_for_limits=dispatcher.waiting_for_limits(name),
         declared_by=declared.app if declared.has_limits else None,
         overridden=declared.overridden_in(settings),
@@ -113,7 +115,13 @@ def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
         return None
     if queue.waiting_for_worker:
         tasks = ", ".join(islice(queue.waiting_for_worker, 3))
+        if queue.draining_versions:
+            tasks += f" (those of {', '.join(queue.draining_versions)} are draining)"
         return WaitReason(f"No worker has the task {tasks}", stuck=True)
+    if queue.declined:
+        count, message = sum(queue.declined.values()), next(iter(queue.declined))
+        jobs = "1 job" if count == 1 else f"{count:,} jobs"
+        return WaitReason(f"No worker understands the arguments of {jobs} ({message})", stuck=True)
     if queue.waiting_claims:
         text = "The idle workers do not match, or an earlier run must end first"
         return WaitReason(text, stuck=False)

@@ -122,6 +122,8 @@ def sample(endpoint, ids):
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},
         "claimExecutions": {"queue": queue, "worker": "w", "wait_ms": 0},
+        "declineExecutions": {"items": [hold | {"code": "c", "message": "m", "wait_ms": 1}]},
+        "moveRuns": {"execution_id": hold["execution_id"], "to": "shop@2"},
         "describeWorker": {"queues": [{"queue": queue}]},
         "withdrawClaims": {"request_ids": [ids["request_id"]]},
         "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
@@ -135,6 +137,7 @@ def sample(endpoint, ids):
     matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
     body = matching[0] if matching else {} if endpoint.body else None
     path = endpoint.path.replace("limits/{name}", "limits/{limit}")
+    path = path.replace("{version}", "shop@1")
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query

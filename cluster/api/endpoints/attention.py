@@ -27,6 +27,7 @@ from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.services.queues import wait_reason
+from timeball.cluster.services.versions import versions_of
 from timeball.cluster.wire.query import Parameter, QueryString
 
 endpoints = Endpoints("cluster")
@@ -92,6 +93,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
         *_check_stores(call),
+        *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
         *check_queues(queues, now_ms),
         *_check_limits(call),
         *check_schedules(schedules),
@@ -110,6 +112,11 @@ def _check_limits(call: ApiCall) -> Iterator[Finding]:
         ):
             detail = f"Due jobs that wait for it: {count:,}. Start a worker of the app that has it."
             yield Finding("critical", f"Limit {name} is not declared", detail, "limits", name)
+
+
+def _knows_workers(call: ApiCall) -> bool:
+    """Whether this node has led for long enough to have heard from every worker."""
+    return call.services.serving() and call.services.dispatcher.workers().is_complete
 
 
 def _check_stores(call: ApiCall) -> Iterator[Finding]:
@@ -255,6 +262,18 @@ def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
     if page.cursor is not None:
         title = f"Only the first {len(page.queues):,} queues were checked"
         yield Finding("info", title, "", "queues")
+
+
+def check_versions(versions: list[messages.VersionView]) -> Iterator[Finding]:
+    """Report pinned runs, whether due or suspended, whose version has no worker in their queue."""
+    for version in versions:
+        if count := sum(version.stuck.values()):
+            runs = "1 run is" if count == 1 else f"{count:,} runs are"
+            detail = (
+                f"It has no worker in queue {', '.join(islice(version.stuck, 5))}. Start one, or"
+                f" use `timeball versions move {version.name} --to VERSION`."
+            )
+            yield Finding("critical", f"{runs} stuck on version {version.name}", detail, "workers")
 
 
 def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:

@@ -128,6 +128,7 @@ class _PendingClaim(Deferred):
             "`lease=reserved`: ask for leases that the worker may buffer before it starts them. "
             "`delivery=ahead`: with those, accept executions shortly before they are due. "
             "`share=N`: beyond N executions, take only an equal share with other waiting workers. "
+            "`code=HASH`: get no execution that a worker with this code has declined. "
             "`values=stored`: accept references to the object store."
         ),
     ),
@@ -157,6 +158,7 @@ def claim_executions(call: ApiCall) -> Deferred:
         prefetch=preferences.prefetch,
         share=preferences.share,
         ahead=preferences.ahead,
+        code=preferences.code,
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:

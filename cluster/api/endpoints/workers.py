@@ -20,6 +20,7 @@ from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
+from timeball.cluster.dispatch.claims.needs import versions_in
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import ConsensusError
@@ -172,6 +173,7 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         entry = registry.serves(name, served.queue, tasks, 0)
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
+        entry.tags = frozenset(served.tags) or entry.tags
         registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
     if problem is not None:
         warnings = (messages.outage_warning(problem.store),)
@@ -345,6 +347,7 @@ def worker_view(
         last_seen_at=render_timestamp(seen_ms),
         instruction=instruction_of(state.instructions, name),
         stuck=sum(attempt.error is not None for _, attempt in held),
+        app_versions=sorted({each for one in entries for each in versions_in(one.tags)}),
     )
 
 

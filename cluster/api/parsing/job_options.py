@@ -45,6 +45,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         after_ms,
         cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
         hold_key=spec.hold_key,
+        pin=spec.pin,
         deadline_ms=spec.deadline_ms or 0,
     )
 
@@ -88,7 +89,7 @@ def weight_of_options(options: definitions.Options | None) -> int:
     """Return an upper estimate of the options' size in the log, in bytes."""
     if options is None:
         return 0
-    texts = (options.concurrency_key, options.task, *options.requires, *options.tags)
+    texts = (options.concurrency_key, options.task, options.pin, *options.requires, *options.tags)
     if options.debounce is not None:
         texts = (*texts, options.debounce.key, *options.debounce.per)
     texts += tuple([f"{use.limit}{use.key}{use.cost}" for use in options.limits])

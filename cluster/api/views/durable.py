@@ -76,7 +76,13 @@ def delivered_table(
     written = () if table.streams is None else tuple(table.streams.written())
     digests = () if table.streams is None else _digests(table.streams, written)
     return messages.Durable(
-        table.generation, checkpoints, table.warnings, execution.cleans_up, written, digests
+        table.generation,
+        checkpoints,
+        table.warnings,
+        execution.cleans_up,
+        written,
+        digests,
+        pinned_to=execution.version,
     )
 
 

@@ -137,6 +137,7 @@ def execution_view(
         warnings=() if table is None else warnings_of(execution),
         cleanup_until_at=None if table is None else cleanup_deadline(execution),
         streams=None if table is None else stream_lengths(table),
+        pinned_to=execution.version or None,
         deadline_at=render_optional(deadline_of(execution)),
         paused=None if table is None else pause_of(table),
     )

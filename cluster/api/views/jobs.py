@@ -180,6 +180,7 @@ def render_settings(call: ScopedCall, job: Job | NewJob, options: Options) -> di
         "expires_after_ms": options.expires_after_ms or None,
         "cleanup_timeout_ms": options.cleanup_timeout_ms or None,
         "hold_key": options.hold_key,
+        "pin": options.pin,
         "limits": visible_uses(call, options.limits),
         "deadline_ms": options.deadline_ms or None,
     }

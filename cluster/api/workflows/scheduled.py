@@ -35,6 +35,7 @@ _OF_STEPS = (
     "concurrency_key",
     "cleanup_timeout_ms",
     "hold_key",
+    "pin",
     "limits",
 )
 """The settings that have no meaning for an occurrence that no worker runs."""

@@ -83,6 +83,15 @@ class Dispatch(Dispatcher):
     def waiting_for_worker(self, queue: str) -> dict[str, int]:
         return {}
 
+    def declined(self, queue: str) -> dict[str, int]:
+        return {}
+
+    def draining_in(self, queue: str) -> list[str]:
+        return []
+
+    def renew_claims(self, tag: str) -> None:
+        pass
+
     def workers(self) -> WorkerRegistry:
         return WorkerRegistry(lambda: 0)
 

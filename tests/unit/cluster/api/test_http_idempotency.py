@@ -69,6 +69,8 @@ async def writes(api):
         "resume queue": ("POST", "/v1/queues/held/resume", None, {}),
         "patch limit": ("PATCH", "/v1/limits/new", {"max_concurrency": 2}, {}),
         "delete limit": ("DELETE", "/v1/limits/old", None, {}),
+        "drain version": ("POST", "/v1/versions/shop@1/drain", None, {}),
+        "resume version": ("POST", "/v1/versions/shop@1/resume", None, {}),
         "quiet worker": ("POST", "/v1/workers/w/quiet", None, {}),
         "terminate worker": ("POST", "/v1/workers/w/terminate", None, {}),
         "resume worker": ("POST", "/v1/workers/quiet/resume", None, {}),
@@ -105,6 +107,15 @@ async def test_repeated_admin_write_has_no_effect_and_gets_the_first_response(ap
     assert effects(api) == before
 
 
+async def test_repeated_drain_of_a_version_does_not_undo_a_later_resume(api):
+    api.log.apply(RaiseLevel(feature_levels.RECEIPTS, feature_levels.PINNED_RUNS))
+    all_writes = await writes(api)
+    first = await send(api, all_writes["drain version"])
+    await send(api, all_writes["resume version"], "r2")
+    assert (await send(api, all_writes["drain version"])).body == first.body
+    assert (first.body["draining"], list(api.log.machine.draining_versions)) == (True, [])
+
+
 async def test_every_write_route_has_an_idempotency_mechanism(api):
     router = api.application.router
     tested = {router.find(method, path)[0] for method, path, _, _ in (await writes(api)).values()}
@@ -123,6 +134,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
         "/v1/limits/{name}/hold",  # a repeat finds it held
+        "/v1/versions/move",  # a repeat moves what is left
         "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect

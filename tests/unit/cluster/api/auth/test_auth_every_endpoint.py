@@ -22,12 +22,12 @@ GRANTED = {
     "|(pause|resume|continue)Execution"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getStore|getCluster|getDescription|getIdentity",
-    "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend)Executions|"
+    "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
-    "|listLimits|getLimit|listLimitKeys"
+    "|listVersions|listLimits|getLimit|listLimitKeys"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -42,7 +42,7 @@ HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
-FILTERED |= {"listLimits", "listNotificationRules"}
+FILTERED |= {"listVersions", "listLimits", "listNotificationRules"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 
@@ -53,10 +53,11 @@ each_endpoint = pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda endpoi
 async def populate(nodes: AuthNodes) -> dict[str, str]:
     """Fill a queue with a dead letter, a lease and a recurring job, and return their ids."""
     job = {"queue": SECRET, "payload": SECRET, "retry": {"max_attempts": 1}}
-    claim = {"queue": SECRET, "worker": SECRET, "lease_ms": 600_000}
+    claim = {"queue": SECRET, "worker": SECRET, "lease_ms": 600_000, "tags": ["version:shop@1"]}
     ended = await nodes.admin("POST", "/v1/workflows", {"steps": {SECRET: job}})
     await nodes.admin("POST", f"/v1/workflows/{ended['workflow_id']}/cancel")
-    creates = {"failed": ("/v1/jobs", job), "claim-1": ("/v1/workflows", {"steps": {"a": job}})}
+    pinned = {**job, "pin": "shop"}
+    creates = {"failed": ("/v1/jobs", job), "claim-1": ("/v1/workflows", {"steps": {"a": pinned}})}
     leases = []
     for request_id, create in creates.items():
         await nodes.admin("POST", *create)

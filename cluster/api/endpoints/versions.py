@@ -1,0 +1,177 @@
+"""Endpoints for deploys: declining executions, and the versions of apps with their pinned runs."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
+from timeball.cluster.api.errors import no_such_execution
+from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.writes import Write, audited
+from timeball.cluster.services.versions import versions_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.results import ChangeStatus
+
+endpoints = Endpoints("workers")
+
+_MOVED_AT_ONCE = 1_000
+_MAX_REASON = 300
+_NO_OTHER_WORKER = "it cannot wait any longer for a worker with other code"
+
+
+@endpoints.post(
+    "/v1/executions/decline",
+    summary="Leave executions to workers with other code (batch)",
+    permission=permissions.WORK,
+    body=messages.Declines,
+    replies={200: Reply(messages.Reports, "One verdict per item, in order.")},
+    problems=(Conflict,),
+)
+async def decline_executions(call: ApiCall) -> messages.Reports:
+    """After a `refusal` the lease continues, and the worker should fail the attempt."""
+    services = call.services
+    services.require_level(feature_levels.DECLINES, "declining an execution")
+    items: list[messages.Decline] = call.body().items
+    proposed, refused = [], set()
+    for place, item in enumerate(items):
+        job, nominal_ms = call.identity(item.execution_id)
+        execution, reason = (
+            services.state.execution(job, nominal_ms),
+            clip(item.message, _MAX_REASON),
+        )
+        is_held = execution is not None and services.state.leased.get(item.token) is execution
+        if is_held and not services.dispatcher.decline(item.token, item.code, reason, item.wait_ms):
+            refused.add(place)
+        else:
+            proposed.append(operations.Failure(job, nominal_ms, item.token, message=reason))
+    verdicts = iter(await report_all(services.propose, operations.Decline, proposed))
+    return messages.Reports(
+        [
+            messages.Report(item.execution_id, "stale", 409, refusal=_NO_OTHER_WORKER)
+            if place in refused
+            else render_report(item.execution_id, next(verdicts))
+            for place, item in enumerate(items)
+        ]
+    )
+
+
+@endpoints.get(
+    "/v1/versions",
+    summary="List the versions of apps that have workers or pinned runs",
+    permission=permissions.READ,
+    kind="leader",
+    replies={200: Reply(messages.VersionList, "The versions.")},
+)
+async def list_versions(call: ApiCall) -> messages.VersionList:
+    return messages.VersionList(versions_of(call.services, call.may_use))
+
+
+@endpoints.post(
+    "/v1/versions/move",
+    summary="Pin the runs of a version, or one run with its children, to another version",
+    permission=permissions.ADMIN,
+    body=messages.RunsMove,
+    replies={200: Reply(messages.RunsMoved, "They are moved. A repeat moves what is left.")},
+    problems=(Conflict,),
+)
+async def move_runs(call: ApiCall) -> messages.RunsMoved:
+    """A running execution changes its version when it is leased again."""
+    body: messages.RunsMove = call.body()
+    if (body.version is None) == (body.execution_id is None):
+        raise InvalidRequest.at("version", "give either `version` or `execution_id`")
+    call.services.require_level(feature_levels.PINNED_RUNS, "moving runs")
+    await call.services.confirm_current()
+    root = None if body.execution_id is None else _pinned_run(call, body.execution_id)
+    source = _checked(body.version or "", "version") if root is None else root.version
+    target = _checked(body.to, "to")
+    if source.partition("@")[0] != target.partition("@")[0]:
+        raise InvalidRequest.at("to", f"must be a version of the same app as {source}")
+    moved = 0
+    if source != target and root is not None:
+        moved = await _move_with_children(call, root, source, target)
+    elif source != target:
+        while batch := _some_runs(call, source):
+            moved += await _move(call, batch, source, target)
+    return messages.RunsMoved(moved, _warnings(call, target))
+
+
+def _pinned_run(call: ApiCall, execution_id: str) -> Execution:
+    execution = call.services.state.execution(*call.identity(execution_id))
+    if execution is None:
+        raise no_such_execution(execution_id)
+    if execution.state in TERMINAL:
+        raise Conflict(f"execution {execution_id} has ended; replay a dead letter, then move it")
+    if not execution.version:
+        raise Conflict(f"execution {execution_id} is not pinned, so any version may run it")
+    return execution
+
+
+def _some_runs(call: ApiCall, version: str) -> list[Execution]:
+    by_queue = call.services.state.durable.pinned.get(version, {})
+    runs = (one for queue, held in by_queue.items() if call.may_use(queue) for one in held)
+    return list(islice(runs, _MOVED_AT_ONCE))
+
+
+async def _move_with_children(call: ApiCall, root: Execution, source: str, target: str) -> int:
+    """Move parents first, because the children that they call later have the new version."""
+    state, moved, waiting = call.services.state, 0, [root]
+    while waiting:
+        batch, waiting = waiting[:_MOVED_AT_ONCE], waiting[_MOVED_AT_ONCE:]
+        moved += await _move(call, batch, source, target)
+        for table in [one.table for one in batch if one.table is not None]:
+            calls = [table.checkpoints[name].child for name in table.children]
+            children = [state.execution(*child) for child in calls if child is not None]
+            waiting += [x for x in children if x and x.version == source and call.may_see(x.job)]
+    return moved
+
+
+async def _move(call: ApiCall, runs: list[Execution], source: str, target: str) -> int:
+    operation = operations.MoveRuns([(one.job.id, one.nominal_ms) for one in runs], source, target)
+    moved: int = await call.propose(audited(call, operation))
+    return moved
+
+
+def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
+    @endpoints.post(
+        f"/v1/versions/{{version}}/{verb}",
+        id=f"{verb}Version",
+        summary=summary,
+        permission=permissions.ADMIN_CLUSTER,
+        idempotent=True,
+        body=messages.VersionRequest,
+        body_required=False,
+        replies={200: Reply(messages.VersionState, "It applies to present and future workers.")},
+        problems=(Conflict,),
+    )
+    async def change_state(call: ApiCall) -> messages.VersionState:
+        call.body()  # it has no fields; this rejects any that are sent
+        name = _checked(call.request.parameters["version"], "version")
+        call.services.require_level(feature_levels.PINNED_RUNS, "draining a version")
+        write = Write(call, ChangeStatus)
+        write.context = "".join(_warnings(call, name))  # so that a repeat gets the same
+        await write.propose(operations.DrainVersion(name, draining))
+        call.services.dispatcher.renew_claims(messages.VERSION_TAG + name)
+        return messages.VersionState(name, draining, [write.context] if write.context else [])
+
+
+_declare_state_change("drain", True, "Give a version's workers only the runs that are pinned to it")
+_declare_state_change("resume", False, "Give a version's workers any job again")
+
+
+def _checked(name: str, field: str) -> str:
+    if not messages.is_version(name):
+        raise InvalidRequest.at(field, f"expected {messages.VERSION_RULE}")
+    return name
+
+
+def _warnings(call: ApiCall, version: str) -> list[str]:
+    entries = call.services.dispatcher.workers().by_version().get(version, ())
+    if any(call.may_use(entry.queue) for entry in entries):
+        return []
+    return [f"no current worker has the version {version}. See `timeball versions list`"]
