@@ -168,3 +168,15 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
     assert "mixed, length 3" in cli("execution", "get", run, "--consistency", "strong")
     assert cli(*follow, "--after", "now") == ""
     assert json.loads(cli(*follow, "--after", "now", "--json"))["position"] == "3-3-3"
+
+
+def test_cli_submits_a_job_with_a_deadline_and_pauses_it(cli):
+    created = json.loads(cli("submit", "--queue", "cli-paused", "--deadline", "1h", "--json"))
+    job, run = created["job_id"], created["execution_id"]
+    assert "is paused" in cli("execution", "pause", run, "--reason", "audit")
+    shown = cli("execution", "show", run, "--consistency", "strong")
+    assert re.search(r"state:? +paused.*audit.*deadline", shown, re.S), shown
+    cli("job", "resume", job)
+    assert "was not paused" in cli("execution", "resume", job)
+    cli("job", "cancel", job)
+    assert "has ended" in cli("execution", "pause", run, exit_code=1)

@@ -1,5 +1,6 @@
-"""Cancelling durable tasks whose functions run in real threads and processes."""
+"""Cancelling and pausing durable tasks whose functions run in real threads and processes."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
@@ -36,3 +37,16 @@ async def test_a_plain_function_is_notified_at_once_and_its_value_reaches_the_cl
 async def test_a_plain_task_begins_no_step_after_its_cancel(shared_cluster, tmp_path, place):
     parent = getattr(cancelled, f"ship_in_{place}")
     assert await effects_of(shared_cluster, tmp_path / "log", parent) == []
+
+
+@pytest.mark.parametrize("place", ["thread", "process"])
+async def test_a_plain_task_begins_no_step_while_it_is_paused(shared_cluster, tmp_path, place):
+    parent, log = getattr(cancelled, f"review_in_{place}"), tmp_path / "log"
+    async with Client(shared_cluster.urls) as client, Worker(client, tasks=[parent]):
+        job = await parent.submit(client, str(log))
+        while (state := await job.state()) in ("scheduled", "running"):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert (state, log.exists()) == ("paused", False)
+        await job.resume()
+        await job.result(wait_ms=cancelled.MINUTE)
+    assert log.read_text() == "publish\n"

@@ -212,3 +212,18 @@ async def test_no_table_is_cut_off_at_any_width(admin, client):
     await admin.go("")
     heading = await admin.page.get_by_role("columnheader", name="Running").bounding_box()
     assert heading["height"] < 60, "no word is broken to make room"
+
+
+async def test_an_operator_pauses_finds_and_resumes_an_execution(open_tab, cluster, client):
+    run = (await client.create(queue="held", deadline_ms=3_600_000)).execution_id
+    submitter = await client.create_api_key("pauser", ["read", "submit"])
+    tab = await open_tab(cluster.urls[0], submitter.key)
+    await tab.go(f"executions/{run}")
+    await tab.shows("Deadline")
+    await tab.click("Pause")
+    await tab.shows("Paused since")
+    await tab.go("executions?state=paused")
+    await tab.page.get_by_role("row").filter(has_text=run).get_by_role("link").first.click()
+    await tab.click("Resume")
+    await tab.shows("Resumed.")
+    assert (await client.execution(run)).paused is None

@@ -76,3 +76,19 @@ def ship_in_thread(path: str) -> None:
 @app.task(queue="cancelled-process", run_in="process")
 def ship_in_process(path: str) -> None:
     ship(path)
+
+
+def review(path: str) -> None:
+    run = current_execution()
+    run.sync.checkpoint("pause", lambda: run.sync_client.pause_execution(run.execution_id).status)
+    run.sync.checkpoint("publish", write_line, path, "publish")
+
+
+@app.task(queue="paused-thread")
+def review_in_thread(path: str) -> None:
+    review(path)
+
+
+@app.task(queue="paused-process", run_in="process")
+def review_in_process(path: str) -> None:
+    review(path)

@@ -16,6 +16,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.messages import NewStep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 MINUTE, MONTH = timedelta(minutes=1), timedelta(days=30)
@@ -105,6 +106,20 @@ async def test_each_run_of_a_schedule_has_a_deadline_and_the_schedule_fails(clus
     runs = [run async for run in client.executions(job=job.job_id)]
     assert [run.reason for run in runs].count("deadline_exceeded") >= 2
     assert runs[0].state == "scheduled"
+    (listed,) = [one async for one in client.schedules()]
+    assert listed.health.status == "failing"
+    assert listed.health.cause.endswith("runs failed: deadline exceeded")
+
+
+async def test_deadline_of_a_scheduled_workflow_cancels_its_steps(cluster):
+    client = cluster.client()
+    steps = {"only": NewStep()}
+    job = await client.put_job("report", schedule=Every(3_600_000), steps=steps, deadline_ms=MINUTE)
+    run = await client.trigger_job(job.job_id)
+    await cluster.advance(seconds=61)
+    view = await client.execution(run.execution_id)
+    assert (view.state, view.reason) == ("cancelled", "deadline_exceeded")
+    assert (await client.workflow(view.workflow_id)).state == "cancelled"
 
 
 def test_inline_cluster_advances_to_the_deadline():

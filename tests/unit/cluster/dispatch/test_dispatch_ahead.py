@@ -13,7 +13,14 @@ from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
-from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob, Succeed, Success
+from timeball.cluster.state.schema.operations import (
+    Claim,
+    ConfigureQueue,
+    NewJob,
+    SetPaused,
+    Succeed,
+    Success,
+)
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 SCHEDULED, LEASED = ExecutionState.SCHEDULED, ExecutionState.LEASED
@@ -462,6 +469,15 @@ async def test_job_cancelled_after_lease_ahead_is_not_delivered(world):
     assert world.execution(hold).attempts_used == 0
     await disconnect(second)
     assert no_claim_state(world)
+
+
+async def test_job_paused_after_lease_ahead_is_not_delivered(world):
+    hold, first, second = await leased_ahead(world)
+    await world.commit.propose(SetPaused(*hold, True))
+    await world.pass_ms(10)
+    assert first.result() == []
+    assert world.execution(hold).state is ExecutionState.SCHEDULED
+    await disconnect(second)
 
 
 async def test_early_lease_released_before_the_due_time_goes_to_the_next_claim(world):

@@ -3,6 +3,7 @@
 import pytest
 
 from support.workflows.durable_driver import identity
+from timeball.cluster.state.model.events import OVERDUE
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Debounce, Every, Options, Timetable
@@ -39,6 +40,8 @@ def test_no_attempt_starts_after_the_deadline(driver):
     driver.now_ms += 5_000
     assert not driver.can_claim(run)
     assert run.state is ExecutionState.CANCELLED
+    counted = driver.machine._store.events.transitions
+    assert [state for _, _, state in counted] == [OVERDUE], "metrics tell it from a cancellation"
 
 
 def test_deadline_of_a_job_for_a_past_time_counts_from_its_creation(driver):

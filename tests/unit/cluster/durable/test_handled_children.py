@@ -152,3 +152,20 @@ async def test_children_of_a_dead_parent_are_counted_and_cancelled_on_request(
     assert await states() == ["scheduled"] * 2
     assert (await client.cancel(parent.delivery.job_id, children=True)).children == 2
     assert await states() == ["cancelled"] * 2
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+@virtual
+async def test_missed_deadline_of_a_child_is_reported_unless_handled(history_nodes, is_handled):
+    client = await history_nodes().ready()
+    hotels = NotificationCondition("job_died", queues=("hotels",))
+    await client.put_notification_rule("r", hotels, NotificationJob(queue="tell"), group_ms=1_000)
+    parent = await Run.start(client, "trips", retry=ONCE)
+    await parent.wait_for("book", "call", job=NewJob(queue="hotels", deadline_ms=100))
+    await asyncio.sleep(1)
+    parent = await Run.claim(client, "trips")
+    await (parent.complete() if is_handled else parent.fail())
+    await asyncio.sleep(3)
+    told = await client.claim(worker="w", queue="tell", max_executions=10)
+    titles = [one.payload["notification"]["title"] for one in told.executions]
+    assert titles == ([] if is_handled else ["1 job missed its deadline: a job in queue hotels"])
