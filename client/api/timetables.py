@@ -55,13 +55,14 @@ class TimetableCalls(JobCalls):
         tags: Sequence[str] | UnsetType = UNSET,
         expires_at: Time | UnsetType | None = UNSET,
         expires_after_ms: Duration | UnsetType | None = UNSET,
+        deadline_ms: Duration | UnsetType | None = UNSET,
         if_version: int | None = None,
     ) -> messages.JobChanged:
         """Change the given fields of a job; they mean the same as in `create`.
 
         Executions that have started keep the old definition. Changes to `requires`, `tags` and
-        expiry apply immediately to every execution that is not leased. None removes a timeout or an
-        expiry.
+        expiry apply immediately to every execution that is not leased. None removes a timeout, an
+        expiry or a deadline.
 
         Args:
             job_id: The job's id.
@@ -85,6 +86,7 @@ class TimetableCalls(JobCalls):
             tags=tags if tags is UNSET else as_tags("tags", tags),
             expires_at=expires_at,
             expires_after_ms=expires_after_ms,
+            deadline_ms=deadline_ms,
         )
         return await self._change("PATCH", job_segment(job_id), update, if_version)
 

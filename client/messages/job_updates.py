@@ -35,7 +35,7 @@ class JobUpdate(Request, frozen=True, kw_only=True):
 
     An execution that has started keeps the old definition; later ones use the new one. Changes to
     `requires`, `tags` and expiry apply immediately to every execution that is not leased.
-    `expires_at` is only for one-time jobs. Null removes a timeout or an expiry.
+    `expires_at` is only for one-time jobs. Null removes a timeout, an expiry or a deadline.
     """
 
     payload: Any = UNSET
@@ -47,6 +47,7 @@ class JobUpdate(Request, frozen=True, kw_only=True):
     tags: Tags | UnsetType = UNSET
     expires_at: Instant | UnsetType | None = UNSET
     expires_after_ms: ExpiresAfter | UnsetType | None = UNSET
+    deadline_ms: ExpiresAfter | UnsetType | None = UNSET
 
     if TYPE_CHECKING:
 
@@ -62,6 +63,7 @@ class JobUpdate(Request, frozen=True, kw_only=True):
             tags: tuple[str, ...] | UnsetType = ...,
             expires_at: Time | UnsetType | None = ...,
             expires_after_ms: Duration | UnsetType | None = ...,
+            deadline_ms: Duration | UnsetType | None = ...,
         ) -> None: ...
 
 

@@ -61,11 +61,13 @@ _CLEARING_FLAGS = (
     flag("--no-requires", "Remove all worker requirements."),
     flag("--no-tags", "Remove all tags."),
     flag("--no-expiry", "Remove --expires-at and --expires-after."),
+    flag("--no-deadline", "Remove the deadline."),
 )
 _CLEARED: dict[str, dict[str, Any]] = {
     "no_requires": {"requires": ()},
     "no_tags": {"tags": ()},
     "no_expiry": {"expires_at": None, "expires_after_ms": None},
+    "no_deadline": {"deadline_ms": None},
 }
 _attempt_timeout = duration_option("--attempt-timeout", "Time limit for each attempt.")
 

@@ -205,6 +205,8 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
             given["first_ms"] = plan.first_ms
         else:
             given["delay_ms"] = plan.delay_ms
+    if body.deadline_ms is not msgspec.UNSET:
+        services.require_level(feature_levels.DEADLINES, "a deadline")
     given.update(parse_changed_options(body, job, plan))
     return operations.Change(**given)  # type: ignore[arg-type]
 

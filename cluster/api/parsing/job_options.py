@@ -64,6 +64,8 @@ def parse_changed_options(
         changed["tags"] = as_set(body.tags)
     if body.expires_after_ms is not msgspec.UNSET:
         changed["expires_after_ms"] = body.expires_after_ms or 0
+    if body.deadline_ms is not msgspec.UNSET:
+        changed["deadline_ms"] = body.deadline_ms or 0
     if body.expires_at is None:
         changed["expires_ms"] = 0
     elif body.expires_at is not msgspec.UNSET:

@@ -165,6 +165,7 @@ def _changed_options(before: Options, change: Change) -> Options:
         task=before.task if change.task is None else change.task,
         tags=before.tags if change.tags is None else change.tags,
         expires_ms=before.expires_ms if change.expires_ms < 0 else change.expires_ms,
+        deadline_ms=before.deadline_ms if change.deadline_ms < 0 else change.deadline_ms,
         expires_after_ms=(
             before.expires_after_ms if change.expires_after_ms < 0 else change.expires_after_ms
         ),

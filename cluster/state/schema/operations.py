@@ -393,6 +393,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Replaces all options but the concurrency key, instead of the four fields above. Level 3."""
     task: str | None = None
     """Level 4. Ignored if `options` is set."""
+    deadline_ms: int = -1
+    """Level 14. Ignored likewise."""
 
 
 class UpdateJob(AdminOperation, frozen=True, tag=17):
@@ -406,7 +408,9 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     change: Change
 
     def required_level(self) -> int:
-        """Return the level that a new task or the replacement of all options needs."""
+        """Return the level that a deadline, a new task or the replacement of options needs."""
+        if self.change.deadline_ms >= 0:
+            return feature_levels.DEADLINES
         if self.change.task is not None:
             return feature_levels.TASKS
         options = self.change.options

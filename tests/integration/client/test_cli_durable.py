@@ -171,12 +171,16 @@ def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
 
 
 def test_cli_submits_a_job_with_a_deadline_and_pauses_it(cli):
-    created = json.loads(cli("submit", "--queue", "cli-paused", "--deadline", "1h", "--json"))
+    created = json.loads(
+        cli("job", "create", "--queue", "cli-paused", "--deadline", "1h", "--json")
+    )
     job, run = created["job_id"], created["execution_id"]
     assert "is paused" in cli("execution", "pause", run, "--reason", "audit")
-    shown = cli("execution", "show", run, "--consistency", "strong")
+    shown = cli("execution", "get", run, "--consistency", "strong")
     assert re.search(r"state:? +paused.*audit.*deadline", shown, re.S), shown
     cli("job", "resume", job)
     assert "was not paused" in cli("execution", "resume", job)
+    cli("job", "update", job, "--deadline", "2h")
+    assert re.search("deadline:? +2h", cli("job", "get", job, "--consistency", "strong"))
     cli("job", "cancel", job)
     assert "has ended" in cli("execution", "pause", run, exit_code=1)

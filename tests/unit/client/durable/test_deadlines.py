@@ -100,13 +100,16 @@ async def test_parent_and_workflow_learn_that_the_deadline_was_the_reason(cluste
 
 async def test_each_run_of_a_schedule_has_a_deadline_and_the_schedule_fails(cluster):
     client = cluster.client()
-    job = await client.put_job("report", schedule=Every(5 * 60_000), deadline_ms=MINUTE)
+    call = {"task": endless.name, "args": {"how": "waits"}}
+    job = await client.put_job("report", schedule=Every(5 * 60_000), payload=call)
     await client.trigger_job(job.job_id)
-    await cluster.advance(minutes=7)
+    await client.update_job(job.job_id, deadline_ms=MINUTE)
+    async with Worker(client, tasks=[endless]):
+        await cluster.advance(minutes=7)
+        (listed,) = [one async for one in client.schedules()]
     runs = [run async for run in client.executions(job=job.job_id)]
     assert [run.reason for run in runs].count("deadline_exceeded") >= 2
     assert runs[0].state == "scheduled"
-    (listed,) = [one async for one in client.schedules()]
     assert listed.health.status == "failing"
     assert listed.health.cause.endswith("runs failed: deadline exceeded")
 

@@ -1,8 +1,16 @@
 """The leader cancels executions at their deadlines, and offers no paused one to a claim."""
 
+import pytest
+
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.operations import SetPaused
+from timeball.cluster.state.schema.feature_levels import DEADLINES
+from timeball.cluster.state.schema.operations import RaiseLevel, SetPaused
+
+
+@pytest.fixture(autouse=True)
+async def _level(world):
+    await world.write(RaiseLevel(1, DEADLINES))
 
 
 async def limited(world, ms):
@@ -14,7 +22,7 @@ async def test_waiting_and_leased_jobs_are_cancelled_exactly_at_their_deadlines(
     await world.claim()
     waiting = await limited(world, 1_000)
     await world.pass_ms(999)
-    assert not (leased.reason or waiting.reason)
+    assert (leased.reason, waiting.reason) == ("", "")
     await world.pass_ms(1)
     assert leased.cancel_requested
     assert waiting.finished_ms == world.now_ms
@@ -44,7 +52,7 @@ async def test_failed_proposal_of_a_deadline_is_repeated(world):
 
 async def test_paused_job_is_not_ready_under_any_leader_and_still_expires(world):
     hold = await world.job(options=Options(expires_after_ms=1_000))
-    await world.commit.propose(SetPaused(*hold, True))
+    await world.write(SetPaused(*hold, True))
     assert world.dispatcher.ready_depth("q") == 0
     await world.lose_leadership()
     await world.lead(2)
