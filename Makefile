@@ -139,7 +139,7 @@ test-lowest: core-0
 NEWEST := build/newest
 NEWEST_CLIENT_TESTS := api tasks workflows new_syntax.py \
 	$(addprefix durable/test_,durable_branches.py races.py scopes.py) \
-	$(addprefix worker/test_worker,.py _isolation.py _shared_tasks.py _timeouts.py)
+	$(addprefix worker/test_worker,.py _isolation.py _own_tasks.py _timeouts.py)
 NEWEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)
 NEWEST_TESTS ?= $(addprefix tests/unit/client/,$(NEWEST_CLIENT_TESTS)) \
