@@ -20,6 +20,8 @@ from typing import Any
 import psycopg
 import pytest
 
+from timeball.cluster.api import openapi
+
 START_S = 60.0
 
 
@@ -28,6 +30,16 @@ def _no_public_authorities() -> Iterator[None]:
     """Save each new process the 0.1 s in which aiohttp reads them. Tests have their own CAs."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SSL_CERT_FILE", os.devnull)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _prebuilt_openapi(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Save each patient node a tenth of its start, in which it would build the same document."""
+    path = tmp_path_factory.mktemp("openapi") / "openapi.json"
+    path.write_bytes(openapi.document())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PREBUILT_OPENAPI", str(path))
         yield
 
 

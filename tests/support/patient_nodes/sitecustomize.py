@@ -2,15 +2,20 @@
 
 With the real timeouts, a stall of one second deposes the leader and one of half a second counts as
 overload, so any request may get a 503. A leader that is killed is still replaced at once.
+
+The nodes also read the OpenAPI document that `tests/integration/conftest.py` has built, if any.
 """
 
 import functools
 import gc
+import os
 import sys
+from pathlib import Path
 
 if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.orig_argv[1:4]):
     gc.disable()  # during the imports, as the node's own entry point does
     from timeball.cluster import group
+    from timeball.cluster.api import openapi
     from timeball.cluster.http import connection
 
     gc.enable()
@@ -23,3 +28,5 @@ if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.ori
     )
     group.CommitSettings = functools.partial(group.CommitSettings, max_wait_s=4.0)
     connection.RESET_WINDOW_S = 3.0
+    if (document := Path(os.environ.get("PREBUILT_OPENAPI", ""))).is_file():
+        openapi.document = document.read_bytes
