@@ -282,8 +282,6 @@ def _run(
         raise click.UsageError(f"{own} starts its own cluster, so it cannot be used with --urls")
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
-    if options.client == "library" and options.limit_keys:
-        raise click.UsageError("--limit-keys requires --client raw")
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
     result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))

@@ -16,7 +16,7 @@ from typing import Any
 
 from timeball.bench.load.generators.control import Control
 from timeball.bench.load.generators.submissions import Submissions
-from timeball.bench.load.plan import Plan, read_payload, write_payload
+from timeball.bench.load.plan import LIMIT, Plan, read_payload, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, WorkerRecord
 from timeball.client import (
     At,
@@ -36,6 +36,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.messages import LimitUse
 
 _started: list[tuple[int, str, Delivery]] = []
 """Start time, argument and delivery of the calls that are not in the log yet."""
@@ -124,13 +125,24 @@ class LibrarySubmitter(Submissions):
         queue = self._plan.queue
         if self._plan.jobs_per_post == 1:
             scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
+            if self._plan.limit_keys:
+                scheduled = scheduled.with_options(limits=self._limits(numbers[0]))
             return [await scheduled.aenqueue(write_payload(numbers[0]))]
         # Each job has its own due time, whereas `submit_many` gives all jobs the same schedule.
         jobs = [
-            NewJob(queue=queue, payload=stamp.envelope(write_payload(number)), schedule=At(due_ms))
+            NewJob(
+                queue=queue,
+                payload=stamp.envelope(write_payload(number)),
+                schedule=At(due_ms),
+                limits=self._limits(number),
+            )
             for number, due_ms in zip(numbers, dues_ms, strict=True)
         ]
         return await current_client().create_many(jobs)
+
+    def _limits(self, number: int) -> tuple[LimitUse, ...]:
+        keys = self._plan.limit_keys
+        return (LimitUse(LIMIT, str(number % keys)),) if keys else ()
 
 
 async def submit(plan: Plan, number: int, control: Control) -> None:

@@ -1,5 +1,7 @@
 """Checks the named limits of a job or of an acquisition, and converts them to their log form."""
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -39,4 +41,4 @@ def parse_uses(
                 f"{cost:,} can never fit: {key}limit {use.name!r} allows at most {max_cost:,} at"
                 " once; split the work, or raise the limit",
             )
-    return tuple(LimitUse(name, key, cost) for (name, key), cost in sorted(costs.items()))
+    return tuple([LimitUse(name, key, cost) for (name, key), cost in sorted(costs.items())])

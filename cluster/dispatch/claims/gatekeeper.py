@@ -53,12 +53,16 @@ class Gatekeeper:
         state: StateMachine,
         ready: ReadyWork,
         has_key: Callable[[Execution], bool],
+        is_awaited: Callable[[Execution], bool],
         now_ms: int,
     ) -> None:
-        """`has_key` returns whether an execution's concurrency key allows it now."""
+        """`has_key` returns whether an execution's concurrency key allows it now, and `is_awaited`
+        whether a claim that could take it is waiting.
+        """
         self._state = state
         self._ready = ready
         self._has_key = has_key
+        self._is_awaited = is_awaited
         self._queues = ready.lanes
         self._named: dict[str, dict[str, Gate]] = {}
         self._keyed: dict[str, dict[str, Gate]] = {}
@@ -95,7 +99,7 @@ class Gatekeeper:
             partition = partition_of(job.partition_key, self._ready.partitions)
         places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
         resumes = is_resumption(execution)
-        is_urgent = resumes and not max([use.cost for use in uses], default=0)
+        is_urgent = resumes and not any(use.cost for use in uses)
         kind = (job.queue, needs, key, key_right(execution), resumes, is_urgent, partition, places)
         lane = self._lanes.get(kind)
         if lane is None:
@@ -288,6 +292,8 @@ class Gatekeeper:
             return
         assert lane.head is not None
         lane.is_offered = True
+        if left is not None and lane.queue is not None and self._is_awaited(lane.head.execution):
+            lane.queue.claimed.add(lane.needs)
         if lane.queue is None or (left is not None and _is_expected(lane)):
             self._promise(lane, lane.gates, lane.head.uses, now_ms)
         if lane.queue is not None:
@@ -298,7 +304,7 @@ class Gatekeeper:
         """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
         head = lane.head
         assert head is not None
-        had_turn = [gate for gate, _ in lane.promised]
+        promised = lane.promised
         self._withdraw_promise(lane)
         if lane.key_gate is not None and not self._has_key(head.execution):
             self._wait(lane, lane.key_gate, aside=True)
@@ -311,7 +317,7 @@ class Gatekeeper:
             if reason == named_limits.COST_TOO_HIGH:
                 self._put_aside(lane, head, gate, now_ms)
                 return False
-            if not reason and gate.line and gate is not left and gate not in had_turn:
+            if not reason and gate.line and gate is not left and gate not in dict(promised):
                 first = gate.first()
                 reason = EARLIER_JOBS if first is not None and first.rank() < lane.rank() else ""
             if not reason:
@@ -427,14 +433,17 @@ class Gatekeeper:
         key_gate = self._gate(queue.name, key, False) if key and queue is not None else None
         home = key_gate or gates[0]
         for gate in gates:
-            if (gate.lanes, not gate.key) < (home.lanes, not home.key):
+            if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
                 home = gate
         lane = Lane(kind, needs, queue, gates, home)
         lane.key_gate = key_gate
         return lane
 
     def _gate(self, name: str, key: str, is_named: bool) -> Gate:
-        gates = (self._named if is_named else self._keyed).setdefault(name, {})
+        by_name = self._named if is_named else self._keyed
+        gates = by_name.get(name)
+        if gates is None:
+            gates = by_name[name] = {}
         gate = gates.get(key)
         if gate is None:
             gate = gates[key] = Gate(name, key, is_named, self._next_number())

@@ -152,6 +152,7 @@ class QueueLimits:
         step: int,
         now_ms: Callable[[], int],
         on_work_ready: Callable[[str], None],
+        is_awaited: Callable[[Execution], bool],
         earlier: Callable[[int], None],
         wake: Callable[[], None],
     ) -> None:
@@ -169,7 +170,7 @@ class QueueLimits:
             name: QueueLimiter(state, name) for name in state.configured
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
-        self.gates = Gatekeeper(state, ready, self._has_key, max(now_ms(), 0))
+        self.gates = Gatekeeper(state, ready, self._has_key, is_awaited, max(now_ms(), 0))
         self._index = state.applied_index
         """The latest entry whose changes of named limits are known."""
 

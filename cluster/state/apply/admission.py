@@ -190,6 +190,8 @@ def _grant(store: Store, execution: Execution, checkpoint: Checkpoint, token: in
 
 def _places(execution: Execution, own: Uses) -> tuple[LimitKey, ...]:
     places = [(use.limit, use.key) for use in own]
+    if execution.table is None:
+        return tuple(places)
     return tuple(dict.fromkeys(places + _acquired_places(execution)))
 
 

@@ -12,6 +12,7 @@ from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
+from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.rate_meter import RateMeter
@@ -66,6 +67,22 @@ class KeyUsage(NamedTuple):
     """The cost that counts against its rate."""
 
 
+class _Rule:
+    """What the settings allow one key. Compiled code reads it faster than a struct."""
+
+    def __init__(self, allowance: Allowance, paused: bool, held_until_ms: int) -> None:
+        self.allowance = allowance
+        self.places = allowance.max_concurrency
+        self.rate = allowance.rate_limit
+        self.max_cost = 0 if self.rate is None else allowance.max_cost
+        self.paused = paused
+        self.held_until_ms = held_until_ms
+
+
+_NO_RULE: Final = _Rule(Allowance(), False, 0)
+
+
+@mypyc_attr(acyclic=True)
 class KeyState:
     """The recent costs of one key, and its hold."""
 
@@ -87,7 +104,8 @@ class KeyState:
         meter = self.meter
         if meter is None or rate is None:
             return None
-        return meter if meter.rate == rate else meter.carried_over(rate, self.changed_ms)
+        is_current = meter.rate is rate or meter.rate == rate
+        return meter if is_current else meter.carried_over(rate, self.changed_ms)
 
 
 class NamedLimits:
@@ -103,7 +121,8 @@ class NamedLimits:
         self.changed: list[tuple[str, str | None]] = []
         """The keys, or whole limits (None), that may allow more since the entry began."""
         self._states: dict[str, dict[str, KeyState]] = {}
-        self._allowances: dict[str, Allowance] = {}
+        self._rules: dict[str, _Rule] = {}
+        """By limit, for the keys without an override."""
         self._leased: dict[str, dict[str, int]] = {}
         self._checks: list[tuple[int, str, str]] = []
         """A heap with the `check_ms`, limit and key of each state."""
@@ -113,8 +132,16 @@ class NamedLimits:
 
     def allowance(self, limit: str, key: str) -> Allowance | None:
         """Return what a key may use, or None if the limit is not declared."""
-        allowance, override = self._allowances.get(limit), self.override(limit, key)
-        return allowance if allowance is None or override is None else override.over(allowance)
+        rule = self._rule(limit, key)
+        return None if rule is None else rule.allowance
+
+    def _rule(self, limit: str, key: str) -> _Rule | None:
+        rule = self._rules.get(limit)
+        override = self.override(limit, key) if self.overrides else None
+        if rule is None or override is None:
+            return rule
+        paused = rule.paused or override.paused
+        return _Rule(override.over(rule.allowance), paused, rule.held_until_ms)
 
     def override(self, limit: str, key: str) -> Override | None:
         """Return what an operator has set for one key, if anything."""
@@ -146,13 +173,12 @@ class NamedLimits:
 
     def usage(self, limit: str, key: str, now_ms: int) -> KeyUsage:
         """Describe one key. That of a limit that is not declared has no allowance."""
-        definition = self.definitions.get(limit) or LimitDefinition(limit)
-        allowance, state = self.allowance(limit, key) or Allowance(), self.state(limit, key)
-        meter = None if state is None else state.meter_for(allowance.rate_limit)
-        held_until_ms = max(definition.held_until_ms, 0 if state is None else state.held_until_ms)
+        rule, state = self._rule(limit, key) or _NO_RULE, self.state(limit, key)
+        meter = None if state is None else state.meter_for(rule.rate)
+        held_until_ms = max(rule.held_until_ms, 0 if state is None else state.held_until_ms)
         return KeyUsage(
-            allowance,
-            self._is_paused(definition, key),
+            rule.allowance,
+            rule.paused,
             held_until_ms if held_until_ms > now_ms else 0,
             self.leased(limit, key),
             0 if meter is None else meter.used(now_ms),
@@ -166,32 +192,26 @@ class NamedLimits:
         `more_places` and `more_cost` count as if they had been granted.
         """
         limit, key, cost = use.limit, use.key, use.cost
-        allowance = self.allowance(limit, key)
-        if allowance is None:
+        rule = self._rule(limit, key)
+        if rule is None:
             return Obstacle(limit, key, UNDECLARED)
-        rate = allowance.rate_limit
-        highest = 0 if rate is None else rate.burst or rate.executions
-        if 0 < highest < cost:
+        if 0 < rule.max_cost < cost:
             return Obstacle(limit, key, COST_TOO_HIGH)
-        definition, state = self.definitions[limit], self.state(limit, key)
-        if self._is_paused(definition, key):
+        if rule.paused:
             return Obstacle(limit, key, PAUSED)
-        held_until_ms = max(definition.held_until_ms, 0 if state is None else state.held_until_ms)
+        state = self.state(limit, key)
+        held_until_ms = max(rule.held_until_ms, 0 if state is None else state.held_until_ms)
         if held_until_ms > now_ms:
             return Obstacle(limit, key, HELD, held_until_ms)
-        if 0 < allowance.max_concurrency <= self.leased(limit, key) + more_places:
+        if rule.places and rule.places <= self.leased(limit, key) + more_places:
             return Obstacle(limit, key, MAX_CONCURRENCY)
-        if rate is None or not cost:
+        if rule.rate is None or not cost:
             return None
-        meter = None if state is None else state.meter_for(rate)
-        if cost + more_cost <= (highest if meter is None else meter.capacity(now_ms)):
+        meter = None if state is None else state.meter_for(rule.rate)
+        if cost + more_cost <= (rule.max_cost if meter is None else meter.capacity(now_ms)):
             return None
         at_ms = None if meter is None else meter.available_at_ms(cost + more_cost)
         return Obstacle(limit, key, RATE_LIMIT, at_ms or 0)
-
-    def _is_paused(self, definition: LimitDefinition, key: str) -> bool:
-        override = self.override(definition.name, key)
-        return definition.override.paused or (override is not None and override.paused)
 
     # Changing.
 
@@ -200,12 +220,13 @@ class NamedLimits:
         name = definition.name
         self.size += 0 if name in self.definitions else LIMIT_BYTES
         self.definitions[name] = definition
-        self._allowances[name] = definition.allowance
+        paused, held_until_ms = definition.override.paused, definition.held_until_ms
+        self._rules[name] = _Rule(definition.allowance, paused, held_until_ms)
         self.changed.append((name, None))
 
     def delete(self, limit: str) -> None:
         """Remove a limit with its overrides. What its keys have used runs out by itself."""
-        del self.definitions[limit], self._allowances[limit]
+        del self.definitions[limit], self._rules[limit]
         self.size -= LIMIT_BYTES + sum([key_bytes(key) for key in self.overrides.pop(limit, {})])
         self.changed.append((limit, None))
 
@@ -230,14 +251,14 @@ class NamedLimits:
 
     def charge(self, use: LimitUse, now_ms: int) -> None:
         """Count a cost against its key's rate, if it has one."""
-        allowance = self.allowance(use.limit, use.key)
-        rate = None if allowance is None else allowance.rate_limit
-        if rate is not None and use.cost:
-            state = self._to_change(use.limit, use.key, now_ms)
+        limit, key, cost = use.limit, use.key, use.cost
+        rate = (self._rule(limit, key) or _NO_RULE).rate
+        if rate is not None and cost:
+            state = self._to_change(limit, key, now_ms + (0 if rate.burst else rate.per_ms))
             meter = state.meter_for(rate) or RateMeter(rate)
-            meter.add(now_ms, now_ms, use.cost)
+            meter.add(now_ms, now_ms, cost)
             state.meter, state.changed_ms = meter, now_ms
-            self._measure(use.key, state)
+            self._measure(key, state)
 
     def correct(self, use: LimitUse, now_ms: int, charged_ms: int, started_ms: int = 0) -> None:
         """Move a cost that was charged at `charged_ms` to its start. Without one, give it back."""
@@ -256,27 +277,31 @@ class NamedLimits:
 
     def set_share(self, token: int, share: LeaseShare | None, counts: bool) -> None:
         """Replace or remove the share of a lease. `counts` is False while the lease is idle."""
-        if counts:
-            self.count_places(token, -1)
         if (before := self.shares.pop(token, None)) is not None:
-            self.size -= _PLACE_BYTES * (1 + len(before.places))
+            self._count(before.places, -1, counts)
         if share is not None:
             self.shares[token] = share
-            self.size += _PLACE_BYTES * (1 + len(share.places))
-            if counts:
-                self.count_places(token, 1)
+            self._count(share.places, 1, counts)
 
     def count_places(self, token: int, one: int) -> None:
         """Let a lease take (1) or leave (-1) the places of its share, if it has one."""
-        share = self.shares.get(token)
-        places: tuple[LimitKey, ...] = () if share is None else share.places
-        for limit, key in places:
+        if (share := self.shares.get(token)) is not None:
+            self._count_places(share.places, one)
+
+    def _count(self, places: tuple[LimitKey, ...], one: int, counts: bool) -> None:
+        self.size += one * _PLACE_BYTES * (1 + len(places))
+        if counts:
+            self._count_places(places, one)
+
+    def _count_places(self, places: tuple[LimitKey, ...], one: int) -> None:
+        for place in places:
+            limit, key = place
             leased = self._leased.setdefault(limit, {})
             add_count(leased, key, one)
             if not leased:
                 del self._leased[limit]
             if one < 0:
-                self.changed.append((limit, key))
+                self.changed.append(place)
 
     def trim(self, now_ms: int, steps: int) -> None:
         """Forget keys that have become idle, looking at no more than `steps`."""
@@ -284,9 +309,9 @@ class NamedLimits:
         while checks and checks[0][0] <= now_ms and steps:
             steps -= 1
             _, limit, key = heappop(checks)
-            states, allowance = self._states[limit], self.allowance(limit, key)
+            states = self._states[limit]
             state = states[key]
-            meter = state.meter_for(None if allowance is None else allowance.rate_limit)
+            meter = state.meter_for((self._rule(limit, key) or _NO_RULE).rate)
             idle_ms = max(state.held_until_ms, 0 if meter is None else meter.unused_at_ms())
             if idle_ms > now_ms:
                 self._to_change(limit, key, now_ms).check_ms = idle_ms
@@ -314,12 +339,15 @@ class NamedLimits:
                 self._measure(key, state)
         self._checks = sorted([(now_ms, limit, key) for _, limit, key in self._checks])
 
-    def _to_change(self, limit: str, key: str, now_ms: int) -> KeyState:
-        states = self._states.setdefault(limit, {})
+    def _to_change(self, limit: str, key: str, check_ms: int) -> KeyState:
+        """Return a key's state for a change. A new one is first checked at `check_ms`."""
+        states = self._states.get(limit)
+        if states is None:
+            states = self._states[limit] = {}
         state = states.get(key)
         if state is None:
-            state = states[key] = KeyState(self._epoch, now_ms)
-            heappush(self._checks, (now_ms, limit, key))
+            state = states[key] = KeyState(self._epoch, check_ms)
+            heappush(self._checks, (check_ms, limit, key))
         elif state.epoch != self._epoch:
             shared, meter = state, state.meter
             state = states[key] = KeyState(self._epoch, shared.check_ms)

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from mypy_extensions import mypyc_attr
+
 from timeball.cluster.state.model.start_window import StartWindow
 from timeball.cluster.state.schema.settings import RateLimit
 
@@ -20,6 +22,7 @@ _MAX_CHARGE: Final = 2**61
 """Settled costs may exceed the burst, but a snapshot must be able to store the charge."""
 
 
+@mypyc_attr(acyclic=True)
 class RateMeter:
     """Has a `window`, or else the charge `charged` at log time `charged_ms`."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.durable import RECORD_BYTES, uses_bytes
+from timeball.cluster.state.model.durable import RECORD_BYTES
 from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -146,8 +146,8 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += _STRUCT + string_bytes(options.task) + string_bytes(options.concurrency_key)
         size += _strings_bytes(options.tags) + _strings_bytes(options.requires)
         size += _DEADLINE if options.deadline_ms else 0
-        if options.limits:
-            size += uses_bytes(options.limits)
+        for use in options.limits:
+            size += _STRUCT + string_bytes(use.limit) + string_bytes(use.key)
         size += string_bytes(options.pin)
         workflow = options.workflow
         if workflow is not None:

@@ -17,6 +17,8 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from typing import Final
 
+from mypy_extensions import mypyc_attr
+
 from timeball.cluster.state.schema.settings import RateLimit
 
 _SLOTS: Final = 128
@@ -26,8 +28,11 @@ _DELIVERY_MS: Final = 50
 """The time allowed from a lease to its start, but at most 1 % of the period."""
 
 
+@mypyc_attr(acyclic=True)
 class StartWindow:
     """Counts starts by log time. The limit is an argument, so the counts survive its change."""
+
+    __slots__ = ("_counts", "_times", "_total")
 
     def __init__(self, starts: Iterable[tuple[int, int]] = ()) -> None:
         """`starts` has (log time, count) pairs."""

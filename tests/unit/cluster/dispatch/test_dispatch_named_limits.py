@@ -229,6 +229,18 @@ async def test_running_lease_acquires_in_its_turn_between_other_jobs(world):
     assert len(await world.claim(n=9)) == 1
 
 
+async def test_job_that_a_claim_waits_for_goes_before_a_later_acquire(world):
+    await declare(world, rate=RateLimit(1, 1_000, 0))
+    await world.create(job(api()))
+    (lease,) = await world.claim()
+    earlier = await world.create(job(api()))
+    await world.pass_ms(1)
+    assert not await acquire(world, lease, api())
+    claim = world.start_claim()
+    await world.pass_ms(1_100)
+    assert names(claim.result()) == earlier
+
+
 @pytest.mark.parametrize("timeout_ms", [300, 5_000])
 async def test_suspended_acquire_is_delivered_when_it_fits_or_at_its_deadline(world, timeout_ms):
     await declare(world)
