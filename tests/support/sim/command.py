@@ -82,6 +82,7 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
             checked["history"].update(outcome.history)
             checked["durable"].update(outcome.durable)
             checked["real workers"].update(outcome.tasks)
+            checked["named limits"].update(outcome.named_limits)
             checked["members"].update(outcome.members, seeds=bool(outcome.members))
             if outcome.violations:
                 failed.append(outcome.plan)

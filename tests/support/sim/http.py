@@ -289,11 +289,18 @@ class _Transport(asyncio.Transport):
         return default
 
 
+ADMIN_KEY = "tb_" + "a" * 43
+"""The API key of every request that has none of its own."""
+
+
 def render_request(
     method: str, path: str, body: bytes = b"", headers: dict[str, str] | None = None
 ) -> bytes:
     head = [f"{method} {path} HTTP/1.1", "host: simulated"]
-    head += [f"{name}: {value}" for name, value in (headers or {}).items()]
+    headers = headers or {}
+    if "authorization" not in map(str.lower, headers):
+        head.append(f"authorization: Bearer {ADMIN_KEY}")
+    head += [f"{name}: {value}" for name, value in headers.items()]
     if body:
         head.append(f"content-length: {len(body)}")
     return "\r\n".join([*head, "", ""]).encode() + body

@@ -19,14 +19,16 @@ from unittest import mock
 
 from support.sim.archive import SimArchive, SimLink
 from support.sim.disk import FaultyDisk
-from support.sim.http import Passing, Web
+from support.sim.http import ADMIN_KEY, Passing, Web
 from support.sim.limits import Limits
 from support.sim.loop import Process, SimLoop
 from support.sim.net import Endpoint, Network
+from timeball.client.messages.key_secrets import key_digest
 from timeball.cluster import group
 from timeball.cluster.archive.links import Location
 from timeball.cluster.config import Address, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
+from timeball.cluster.config.schema import Auth, StaticKey
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
@@ -39,8 +41,9 @@ EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5
 
 
-def settings_for(names: list[str], limits: Limits) -> Settings:
+def settings_for(names: list[str], limits: Limits, needs_keys: bool = False) -> Settings:
     """One cluster's configuration; hosts are named like the nodes."""
+    admin = StaticKey("admin", "admin", key_digest(ADMIN_KEY).hex())
     return Settings(
         path=Path("/simulated/timeball.toml"),
         name="simulated",
@@ -50,6 +53,7 @@ def settings_for(names: list[str], limits: Limits) -> Settings:
         limits=limits.of_state(),
         archive=limits.of_archive(),
         process=ProcessSettings(),
+        auth=Auth(keys=(admin,)) if needs_keys else None,
     )
 
 

@@ -18,6 +18,7 @@ FEATURES = {
     "jobs": 3,
     "tasks": 0,
     "queue_limits": 1,
+    "named_limits": 2,
     "recurring": 4,
     "administrator": 1,
     "workflows": 3,
@@ -41,7 +42,7 @@ _WORK = 350_000
 """The most that a run's length in ms, multiplied by the cost of its features, may be."""
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
-_BROKEN_BY_LEAP |= {"real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
+_BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -64,6 +65,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether jobs have tasks, and claims name some of them."""
     queue_limits: bool = False
     """Whether a client pauses and limits queues."""
+    named_limits: bool = False
+    """Whether jobs and steps of all kinds share named limits, and the nodes need API keys."""
     timekeepers: int = 0
     """How many recurring jobs exist throughout the run."""
     early_pauses: bool = False
@@ -140,6 +143,7 @@ def plan(
         huge_values=huge_values,
         tasks="tasks" in on,
         queue_limits="queue_limits" in on,
+        named_limits="named_limits" in on,
         timekeepers=rng.choice([2, 4]) * ("recurring" in on),
         early_pauses=EARLY_PAUSES in on,
         administrator="administrator" in on,

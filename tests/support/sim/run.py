@@ -9,6 +9,7 @@ import hashlib
 import logging
 import random
 from collections.abc import Iterator
+from functools import partial
 from itertools import permutations
 from typing import Any
 from unittest import mock
@@ -17,6 +18,7 @@ import msgspec
 
 from support.sim.archive import scaled_writes
 from support.sim.checks.history import History
+from support.sim.checks.named_limits import NamedLimitsChecker
 from support.sim.checks.queues import Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.timetable_events import QUEUE
@@ -30,6 +32,7 @@ from support.sim.clients.debounce import Debouncer
 from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.enqueuers import Enqueuers
 from support.sim.clients.members import MembersOperator
+from support.sim.clients.named_limits import LimitsOperator
 from support.sim.clients.notifications import Subscriber
 from support.sim.clients.outbox import Relays, simulated_relays
 from support.sim.clients.reader import Reader
@@ -48,6 +51,7 @@ from support.sim.faults import CHANGES, CLOCK_JUMP, LEAP, LEAP_MS, MAX_SKEW_MS, 
 from support.sim.host import simulated_host
 from support.sim.http import Web
 from support.sim.injector import Injector
+from support.sim.limit_uses import LimitUses
 from support.sim.loop import SimLoop, Spinning
 from support.sim.machines import Machines, MembersWitness
 from support.sim.net import Network
@@ -94,6 +98,8 @@ class Outcome(msgspec.Struct):
     """How much the checks of real workers saw, by kind."""
     history: dict[str, int]
     """How much the checks of searches, reads, notifications and limits saw, by kind."""
+    named_limits: dict[str, int]
+    """How much the checks of named limits saw, by kind."""
     members: dict[str, int]
     """The changes of the members and of the leader, by kind."""
 
@@ -132,6 +138,7 @@ class Simulation:
             is_owed=self._is_owed,
             latest_ms=lambda: self._true_ms() + ahead_ms,
         )
+        self.named_limits = NamedLimitsChecker(self.violated)
         self._around = Environment(
             loop=self.loop,
             web=self.web,
@@ -148,6 +155,8 @@ class Simulation:
             skewed=self._skewed,
             tasks=plan.tasks,
             limits=plan.limits,
+            limit_uses=LimitUses(plan.seed),
+            named_limits=self.named_limits,
         )
         self.durable = DurableWorkload(self._around, plan)
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
@@ -169,7 +178,8 @@ class Simulation:
     def _make_places(self) -> dict[str, Place]:
         plan = self.plan
         names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
-        settings = settings_for(first, plan.limits)
+        settings_of = partial(settings_for, limits=plan.limits, needs_keys=plan.named_limits)
+        settings = settings_of(first)
         entry_bytes = 2**20 if plan.real_worker else 65_536  # a batch of large checkpoints
         scale = 100 if plan.huge_values else 1
         raft = RaftSettings(
@@ -192,7 +202,7 @@ class Simulation:
                 self.network,
                 self.web,
                 name,
-                settings if name in first else settings_for([*first, name], plan.limits),
+                settings if name in first else settings_of([*first, name]),
                 raft,
                 self._new_rng(),
                 lambda place: [Witness(self, place), MembersWitness(self.machines, place)],
@@ -231,6 +241,8 @@ class Simulation:
             self._submitters.append(EarlyPauser(self._around, f"t{place}", self._new_rng(), place))
         if plan.queue_limits:
             self._submitters.append(Operator(*self._parts("operator")))
+        if plan.named_limits:
+            self._submitters.append(LimitsOperator(*self._parts("limits")))
         if plan.administrator:
             self._submitters.append(Administrator(*self._parts("administrator")))
         if plan.bulk:
@@ -316,6 +328,7 @@ class Simulation:
             durable=dict(self.durable.checker.counts),
             tasks=dict(+self.tasks.checker.counts),
             history=dict(+self.history.counts),
+            named_limits=dict(+self.named_limits.counts),
             members=dict(+self.machines.checker.counts),
         )
 

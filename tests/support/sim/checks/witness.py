@@ -37,6 +37,7 @@ class Witness(Observer):
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
         self._run.stored.applied(index, entry)
+        self._run.named_limits.applied(index, entry, state, applied)
         self._run.history.applied(index, state, applied)
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)

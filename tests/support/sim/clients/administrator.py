@@ -237,6 +237,7 @@ class BulkAdministrator(Administrator):
             schedule=messages.After(DAY_MS),
             retry=messages.Retry(max_attempts=1),
             tags=[tag],
+            limits=self.around.limit_uses() if count < STEP_EXECUTIONS else (),
         )
         batch, tagged = messages.NewJobs([job] * count), messages.BulkFilter(tag=tag)
         await self._create(batch)

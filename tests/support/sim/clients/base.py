@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from support.sim.checks.history import History
+from support.sim.checks.named_limits import NamedLimitsChecker
 from support.sim.checks.options import (
     OFFERS,
     TASK_LISTS,
@@ -28,6 +29,7 @@ from support.sim.checks.tasks import QUEUES as TASK_QUEUES
 from support.sim.checks.timetable_events import QUEUE, PayloadDelivered
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.http import Answer, Lost, Refused, Web, render_request
+from support.sim.limit_uses import LimitUses
 from support.sim.limits import DEFAULTS, Limits
 from support.sim.loop import Process, SimLoop
 from timeball.bench.verify.history import (
@@ -51,6 +53,7 @@ RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
 STORED = "stored"
+LIMITED = "limited"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
 SEPARATE = (
@@ -61,6 +64,7 @@ SEPARATE = (
     *SHARED_QUEUES,
     DURABLE,
     STORED,
+    LIMITED,
     NOTIFIED,
     *STEP_QUEUES,
     *TASK_QUEUES,
@@ -99,6 +103,9 @@ class Environment(msgspec.Struct, eq=False):
     skewed: bool = False
     tasks: bool = False
     limits: Limits = DEFAULTS
+    limit_uses: LimitUses = msgspec.field(default_factory=LimitUses)
+    """Returns the named limits for a new job, if any."""
+    named_limits: NamedLimitsChecker | None = None
     demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
 
     @property
@@ -114,6 +121,7 @@ class Client:
         self.name = name
         self.rng = rng
         self.process = Process(around.loop, name)
+        self.api_key: str | None = None
         self.doubts = 0
         """Number of attempts with an unknown outcome."""
         self._node = rng.choice(around.nodes)
@@ -143,6 +151,8 @@ class Client:
         around, loop = self.around, self.around.loop
         raw = b"" if body is None else _encode(body)
         sent = {"accept": TYPE, **(headers or {})}
+        if self.api_key is not None:
+            sent["authorization"] = f"Bearer {self.api_key}"
         if raw:
             sent["content-type"] = TYPE
         request = render_request(method, path, raw, sent)
@@ -259,6 +269,7 @@ class Submitter(Client):
                 max_ms=1_000,
             ),
             timeout_ms=rng.choice([None, None, None, 1_500]),
+            limits=around.limit_uses(),
         )
         job = with_options(job, self._demanding)
         if around.tasks:
@@ -511,7 +522,8 @@ class Worker(Client):
             )
             batch = messages.Failures([item])
         else:
-            batch = messages.Holds([messages.Hold(*identity)])
+            is_unstarted = around.limit_uses.is_on and delivery.token % 3 > 0
+            batch = messages.Holds([messages.Hold(*identity, is_unstarted)])
         sent_us = around.judge_us()
         answer = await self.ask("POST", f"/v1/executions/{kind}", batch, kind=messages.Reports)
         if isinstance(answer, messages.Reports):

@@ -55,6 +55,7 @@ class Debouncer(Client):
                 retry=messages.Retry(max_attempts=100, initial_ms=300, max_ms=500),
                 idempotency_key=rng.choice([None, f"{self.name}-key-{number}"]),
                 debounce=rng.choice(_SETTINGS),
+                limits=around.limit_uses(),
             )
             sent_ms = around.true_ms() + around.earliest_lead_ms
             execution_id = await self._create(job)

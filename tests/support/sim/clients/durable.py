@@ -126,7 +126,7 @@ class Director(DurableClient):
         key = {"concurrency_key": "k", "hold_key": True} if await self._may_hold_key() else {}
         if rng.random() < (DEADLINE_SHARE if cancel_ms is None else 0.5):
             key, cancel_ms = {**key, "deadline_ms": rng.randint(1, 4_000)}, None
-        job = job_of(program, idempotency_key=label, **key)
+        job = job_of(program, idempotency_key=label, limits=self.around.limit_uses(), **key)
         created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
         if isinstance(created, messages.Problem):
             self.expect_full(created, label)

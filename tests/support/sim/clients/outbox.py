@@ -103,7 +103,8 @@ class Relays:
         around, rng = self._around, self._rng
         while around.true_ms() < around.ends_ms:
             for _ in range(rng.randint(1, 3)):
-                job = messages.NewJob(queue=RELAYED, payload=self._rows, retry=_RETRY)
+                uses = around.limit_uses()
+                job = messages.NewJob(queue=RELAYED, payload=self._rows, retry=_RETRY, limits=uses)
                 row = job_row(encode(job))._replace(key=f"{self._rows:016}")
                 self._execute(*next(table.inserts("sqlite", [row])))
                 self._rows += 1

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import NamedTuple
 
+from support.sim.checks.named_limits import NamedLimitsChecker
 from support.sim.checks.streams import ITEMS, STREAM, is_streaming
 from support.sim.checks.tasks import (
     CHILD_PROGRAMS,
@@ -26,6 +27,7 @@ from support.sim.checks.tasks import (
     result_of,
     value_of,
 )
+from support.sim.clients.limited_steps import LIMITED_STEPS, perform_limited
 from timeball.client import (
     App,
     BlockTimeout,
@@ -45,6 +47,7 @@ class World(NamedTuple):
     """What the tasks of one run can reach outside their worker."""
 
     checker: TasksChecker
+    named_limits: NamedLimitsChecker
     request_message: Callable[[str, str, int], None]
     """Has a message of this name sent to an execution, after this many milliseconds."""
 
@@ -127,6 +130,8 @@ def _write(item: object) -> None:
 
 async def _perform(name: str, kind: str, amount: int) -> object:
     run, world = current_execution(), WORLD.get()
+    if kind in LIMITED_STEPS:
+        return await perform_limited(world.named_limits, name, kind, amount)
     match kind:
         case "value" | "flaky":
             token, value = await run.checkpoint(name, _compute, name, amount, kind == "flaky")

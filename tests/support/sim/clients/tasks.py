@@ -16,6 +16,7 @@ from support.sim.checks.streams import STREAM, StreamChecker, is_streaming
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
+from support.sim.clients.limited_steps import with_limited_steps
 from support.sim.clients.real_client import real_client, urls_of
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
@@ -68,7 +69,7 @@ class TaskWorkload:
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
-        self.world = programs.World(self.checker, self._request_message)
+        self.world = programs.World(self.checker, around.named_limits, self._request_message)
         self._process = Process(around.loop, self.name)
         self._client = real_client(around, urls, self.name, self._process, rng, timeout_ms=8_000)
         self._requested: set[tuple[str, str]] = set()
@@ -136,9 +137,12 @@ class TaskWorkload:
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
     async def _submit(self, batch: list[list[Step]]) -> None:
+        if (limit_uses := self.around.limit_uses).is_on:
+            batch = [with_limited_steps(program, limit_uses.rng) for program in batch]
+        task = programs.main.with_options(limits=limit_uses())
         calls = [{"program": programs.as_arguments(program)} for program in batch]
         with contextlib.suppress(*_TEMPORARY):
-            jobs = await programs.main.submit_many(self._client, calls)
+            jobs = await task.submit_many(self._client, calls)
             self._acknowledged += [job.execution_id for job in jobs if job.status != "refused"]
             for job, program in zip(jobs, batch, strict=True):
                 if job.status != "refused" and is_streaming(job.execution_id):

@@ -17,10 +17,10 @@ MAX_DEPTH = 2
 
 
 def random_steps(
-    rng: random.Random, count: int, label: str, prefix: str = "", **payload: int
+    client: Client, count: int, label: str, prefix: str = "", **payload: int
 ) -> dict[str, messages.NewStep]:
     """A graph in random order, in which every step's name sorts after those of its parents."""
-    names = [f"s{number:02}" for number in range(count)]
+    rng, names = client.rng, [f"s{number:02}" for number in range(count)]
     steps = []
     for place, name in enumerate(names):
         after = rng.sample(names[:place], min(place, rng.choice([0, 1, 1, 1, 2, 3])))
@@ -32,6 +32,7 @@ def random_steps(
             schedule=rng.choice([None] * 5 + [messages.After(40), messages.After(700)]),
             retry=messages.Retry(max_attempts=rng.choice([1, 2, 4]), initial_ms=50, max_ms=500),
             expires_after_ms=rng.choice([None] * 11 + [300]),
+            limits=client.around.limit_uses(),
             after=tuple(after),
             when=rng.choice(["success"] * 4 + ["failure", "always"]) if after else "success",
         )
@@ -67,7 +68,7 @@ class Composer(WorkflowClient):
         around, rng = self.around, self.rng
         while around.true_ms() < around.ends_ms:
             label = self.new_id()
-            steps = random_steps(rng, rng.choice([2, 3, 5, 7] * 8 + [35]), label)
+            steps = random_steps(self, rng.choice([2, 3, 5, 7] * 8 + [35]), label)
             if rng.random() < 0.3:  # the last step may expire while it waits
                 steps[max(steps)] = replace(steps[max(steps)], expires_at=around.true_ms() + 500)
             run = self.judge.submit(label, steps)
@@ -140,7 +141,7 @@ class Scheduler(WorkflowClient):
     async def _schedule(self) -> None:
         around, rng = self.around, self.rng
         overlap = rng.choice(["skip", "buffer_one", "cancel_running"])
-        self.judge.scheduled = steps = random_steps(rng, rng.randint(2, 4), SCHEDULED)
+        self.judge.scheduled = steps = random_steps(self, rng.randint(2, 4), SCHEDULED)
         self.judge.scheduled_may_be_cancelled = overlap == "cancel_running"
         every = messages.Every(rng.choice([3_000, 10_000]), until=around.ends_ms, overlap=overlap)
         body = messages.JobPut(queue=QUEUES[0], schedule=every, steps=steps)
@@ -221,7 +222,7 @@ class StepWorker(WorkflowClient):
             label, prefix = f"t{token}", ""
             if "step" in payload:
                 label, prefix = payload["run"], f"{payload['step']}/"
-            steps = random_steps(rng, rng.randint(1, 3), label, prefix, **origin)
+            steps = random_steps(self, rng.randint(1, 3), label, prefix, **origin)
         return messages.Success(delivery.execution_id, token, token, jobs=jobs, steps=steps)
 
     async def _report(self, verb: str, batch: Any) -> Any:
