@@ -36,6 +36,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.limits import Limit
 from timeball.client.messages import LimitUse
 
 _started: list[tuple[int, str, Delivery]] = []
@@ -126,7 +127,8 @@ class LibrarySubmitter(Submissions):
         if self._plan.jobs_per_post == 1:
             scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
             if self._plan.limit_keys:
-                scheduled = scheduled.with_options(limits=self._limits(numbers[0]))
+                key = numbers[0] % self._plan.limit_keys
+                scheduled = scheduled.with_options(limits=[Limit(LIMIT).key(key)])
             return [await scheduled.aenqueue(write_payload(numbers[0]))]
         # Each job has its own due time, whereas `submit_many` gives all jobs the same schedule.
         jobs = [

@@ -186,7 +186,10 @@ class Gatekeeper:
         tickets = self.tickets.setdefault(execution, {})
         if name not in tickets:
             lane, limits = self._new_lane(name, ((), ""), None, uses, ""), self._state.limits
-            lane.is_urgent = any(limits.has_place(execution, use.limit, use.key) for use in uses)
+            for use in uses:  # those that wait for its own place must not go first
+                allowance = limits.allowance(use.limit, use.key)
+                if allowance is not None and allowance.max_concurrency:
+                    lane.is_urgent |= limits.has_place(execution, use.limit, use.key)
             order = (-definition_of(execution).priority, now_ms, execution.sequence)
             tickets[name] = Entry(execution, lane, order, uses)
             lane.add(tickets[name])
