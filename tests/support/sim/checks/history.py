@@ -42,7 +42,7 @@ class _UnlimitedKey:
     def may_see_relative(self, *_: object) -> bool:
         return True
 
-    may_resume = may_see_relative
+    may_resume = may_use_limit = may_see_relative
 
 
 class Facts(NamedTuple):
@@ -304,7 +304,7 @@ class History:
         """Return the ended jobs that are not listed, if retention is short."""
         names = {int(one.job_id) for one in listed}
         return [
-            job_view(job, [], None, "msgpack", self._latest_ms())
+            job_view(_UnlimitedKey(), job, [], None, "msgpack", self._latest_ms())
             for job in (self._jobs.values() if self._limits.forgets else ())
             if job.id not in names and job.state is not JobState.ACTIVE
         ]
