@@ -30,6 +30,7 @@ from timeball.client.api.limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
 from timeball.client.api.timetables import TimetableCalls
+from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.errors import TimeballError
@@ -65,6 +66,7 @@ class Client(
     NotificationCalls,
     QueueCalls,
     TimetableCalls,
+    VersionCalls,
     WorkerCalls,
     WorkflowCalls,
 ):
@@ -196,6 +198,7 @@ class Client(
             deadline_ms: Cancel a run that has not ended this long after it could first start.
             task: The name of what the job runs. `@task` jobs have it without this argument.
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
+            pin: The name of an app, to keep each execution on the version of it that began it.
             hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
             limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
@@ -283,6 +286,7 @@ _CHANGES = {
     "queues": "put_queue update_queue declare_queues pause_queue drain_queue resume_queue",
     "limits": "set_limit clear_limit pause_limit resume_limit delete_limit",
     "workers": "remove_worker quiet_worker terminate_worker resume_worker",
+    "versions": "drain_version resume_version move_runs",
     "notifications": "put_notification_rule delete_notification_rule send_test_notification",
     "API keys": "create_api_key revoke_api_key",
     "members": "add_member move_member remove_member transfer_leadership",

@@ -41,6 +41,7 @@ class LeaseCalls(BaseClient):
         tasks: Sequence[str] = (),
         share: int = 0,
         ahead: bool = False,
+        code: str = "",
     ) -> messages.Claimed:
         """Lease due executions. Most programs use `Worker` instead.
 
@@ -62,6 +63,7 @@ class LeaseCalls(BaseClient):
                 that wait. Default: take all, up to `max_executions`.
             ahead: With `prefetch`, accept executions up to 100 ms before they are due. The caller
                 must then wait; see `Claimed`.
+            code: Get no execution that a worker with this code has declined; see `Decline`.
 
         Raises:
             NotFound: The cluster does not serve `queue`.
@@ -84,6 +86,8 @@ class LeaseCalls(BaseClient):
             preferences.append("delivery=ahead")
         if share:
             preferences.append(f"share={share:d}")
+        if code:
+            preferences.append(f"code={code}")
         call = lease_call(
             "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
         )
@@ -125,6 +129,10 @@ class LeaseCalls(BaseClient):
         """Return executions to their queue without using an attempt. Returns one result each."""
         return await self._report("release", items, timeout_ms)
 
+    async def decline(self, items: Sequence[messages.Decline]) -> list[messages.Report]:
+        """Leave executions to workers with other code. After a `refusal`, the lease continues."""
+        return await self._report("decline", items)
+
     async def heartbeat(
         self,
         items: Sequence[messages.Hold | messages.Beat],
@@ -157,7 +165,7 @@ class LeaseCalls(BaseClient):
         return results
 
 
-_Held = messages.Hold | messages.Success | messages.Failure | messages.Suspension
+_Held = messages.Hold | messages.Success | messages.Failure | messages.Suspension | messages.Decline
 """One item of a report request."""
 
 

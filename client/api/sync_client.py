@@ -205,6 +205,11 @@ class SyncClient:
     terminate_worker = blocking(Client.terminate_worker)
     resume_worker = blocking(Client.resume_worker)
 
+    versions = blocking(Client.versions)
+    drain_version = blocking(Client.drain_version)
+    resume_version = blocking(Client.resume_version)
+    move_runs = blocking(Client.move_runs)
+
     execution = blocking(Client.execution)
     wait = blocking(Client.wait)
     executions = iterating(Client.executions)
@@ -248,6 +253,7 @@ class SyncClient:
     complete = blocking(Client.complete)
     fail = blocking(Client.fail)
     release = blocking(Client.release)
+    decline = blocking(Client.decline)
     write_checkpoints = blocking(Client.write_checkpoints)
     suspend = blocking(Client.suspend)
 

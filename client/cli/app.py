@@ -32,6 +32,7 @@ _BUILT_IN = {
     "stats": "commands.history",
     "store": "commands.store",
     "top": "top.command",
+    "versions": "commands.versions",
     "worker": "commands.run_worker",
     "workers": "commands.workers",
     "workflow": "commands.workflows",

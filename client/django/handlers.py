@@ -32,6 +32,7 @@ from timeball.client.handlers.outcomes import (
 )
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView, Retry
 from timeball.client.tasks import Task
+from timeball.client.tasks.fit import Fit
 
 
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
@@ -71,7 +72,25 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     function = run_async if inspect.iscoroutinefunction(task.func) else run
     made = Task(function, name=task.module_path, options={"queue": task.queue_name})
     made.declared_options = {**made.options, "limits": declared_limits(task)}  # for its worker
+    made.fit = _DjangoFit(task)
     return made
+
+
+class _DjangoFit(Fit):
+    """Checks the arguments within a job's `DjangoCall`, which may be positional."""
+
+    def __init__(self, task: DjangoTask) -> None:
+        # A decorator may supply or consume arguments, so its own signature decides.
+        super().__init__(task.module_path, inspect.signature(task.func, follow_wrapped=False), None)
+        self._context = [None] if task.takes_context else []
+
+    def misfit(self, args: dict[str, Any]) -> str:
+        call = args["call"]
+        try:
+            self._signature.bind(*self._context, *call["args"], **call["kwargs"])
+        except TypeError as error:
+            return f"{self._task}: {error}"
+        return ""
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:

@@ -37,6 +37,7 @@ from timeball.client.durable.errors import (
     ReceiveTimeout,
 )
 from timeball.client.durable.handles import has_handles, with_handles, without_handles
+from timeball.client.handlers.context import current_execution
 from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
@@ -275,6 +276,8 @@ class ChildCall(DurableCall):
         super().__init__(name)
         self.shared_streams = _shared(streams) or None
         self._inherit = inherit
+        delivered = current_execution().delivery.durable
+        self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._call = as_call(job)
         self._decode = job._decode if isinstance(job, Step) else None
         self._job = self._call.job
@@ -298,8 +301,15 @@ class ChildCall(DurableCall):
         return self.poll()
 
     def poll(self) -> Fields:
-        job = msgspec.Raw(encode_request(self._job))
+        job = msgspec.Raw(encode_request(self._with_parents_pin(self._job)))
         return {"job": job, "inherit": self._inherit, "streams": self.shared_streams}
+
+    def _with_parents_pin(self, job: NewJob) -> NewJob:
+        """Keep a task of a pinned parent's app on its version, unless it has `pinned=False`."""
+        task, app = self._call.task, self._pinned_to.partition("@")[0]
+        if task is None or task.app is None or task.app.name != app or "pin" in task.options:
+            return job
+        return msgspec.structs.replace(job, pin=app)
 
     def result(self, stored: Checkpoint) -> Any:
         if stored.error is not None:

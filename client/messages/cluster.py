@@ -257,7 +257,7 @@ class Finding(Answer, frozen=True):
     title: str
     detail: str
     subject: str
-    """`cluster`, `queues`, `limits`, `schedules`, `dead` or `executions`; later maybe others."""
+    """`cluster`, `queues`, `limits`, `schedules`, `dead`, `executions`, `workers`, or others."""
     id: str | None = None
     """The name of the queue or limit, the job id of the schedule, or the id of the execution."""
 

@@ -13,7 +13,8 @@ The job's payload is an `Envelope`, which programs in other languages can also c
 
 from timeball.client.tasks.app import App
 from timeball.client.tasks.arguments import InvalidArguments
-from timeball.client.tasks.definition import Options, Task, task
+from timeball.client.tasks.decorator import task
+from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob

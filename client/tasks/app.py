@@ -18,7 +18,7 @@ from timeball.client.api.job_keywords import job_fields
 from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME
+from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME, VERSION_RULE, is_version
 from timeball.client.messages.durations import with_ms_names
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
@@ -49,6 +49,8 @@ class App(HookMethods, QueueMethods, LimitMethods):
 
     Args:
         name: Identifies the application in the cluster. Keep it the same across deployments.
+        version: Identifies the deployed code, such as a release number or a commit. A task with
+            `pinned=True` keeps each run, with its children, on the version that began it.
         include: The names of modules with tasks of the app, which its workers import.
         middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
@@ -62,6 +64,7 @@ class App(HookMethods, QueueMethods, LimitMethods):
 
     Attributes:
         name: The app's name.
+        version: Its version, or None.
         outboxes: Its outboxes, as a tuple.
 
     Raises:
@@ -73,6 +76,7 @@ class App(HookMethods, QueueMethods, LimitMethods):
         self,
         name: str,
         *,
+        version: str | None = None,
         include: Sequence[str] = (),
         middleware: Sequence[HandlerMiddleware] = (),
         create_middleware: Sequence[CreateMiddleware] = (),
@@ -82,6 +86,11 @@ class App(HookMethods, QueueMethods, LimitMethods):
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
             raise ValueError(f"the name of an app must be {NAME_RULE}, got {name!r}")
+        if version is not None and not (type(version) is str and is_version(f"{name}@{version}")):
+            raise ValueError(
+                f"app {name!r}: the version must be a string that makes {VERSION_RULE}; "
+                f"got {version!r}"
+            )
         for setting in defaults.keys() & _CONNECTION:
             raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
         if isinstance(include, str):
@@ -89,6 +98,7 @@ class App(HookMethods, QueueMethods, LimitMethods):
         if store:
             set_store(name, store)
         self.name = name
+        self.version = version
         self._hooks = Hooks()
         self.include = tuple(include)
         self.module: str = sys._getframe(1).f_globals.get("__name__", "")
@@ -161,7 +171,8 @@ class App(HookMethods, QueueMethods, LimitMethods):
             name: The name stored in each job. Default: `MODULE.FUNCTION`.
             aliases: Earlier names of the task, whose jobs its workers also run.
             **options: As for `task`. Each replaces the app's default, and None removes it.
-                `sensitive` adds to the app's names.
+                `sensitive` adds to the app's names. `pinned=True` keeps each run on the `version`
+                that began it.
 
         Raises:
             TypeError: The function cannot be a task, or an option is unknown.

@@ -1,4 +1,4 @@
-"""`Task` and the `@task` decorator."""
+"""`Task`: a function whose calls can be submitted as jobs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from timeball.client.hooks.enqueue import (
 )
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, ExecutionView, NewJob, NewStep, Recurring
-from timeball.client.messages.durations import either
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
@@ -40,12 +39,12 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.fit import Fit
 from timeball.client.tasks.limits import check_limits, limits_of_call, with_call_limits
 from timeball.client.tasks.options import (
+    CALL_ONLY,
     DECORATOR_ONLY,
     CallOptions,
-    TaskKeywords,
-    TaskOptions,
     check_debounce,
     check_schedule,
     checked_aliases,
@@ -120,6 +119,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         retry_on: RetryOn | None = None,
         soft_timeout_ms: Duration | None = None,
         sensitive: Sequence[str] | None = (),
+        wait_for_worker: timedelta | None = None,
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -128,7 +128,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self.app = app
         self.headers: Mapping[str, str] = {}
         self._hooks = Hooks(self, app and app._hooks)
-        self.options = cast("Options", checked_options(options or {}, self.name, DECORATOR_ONLY))
+        checked = checked_options(options or {}, self.name, DECORATOR_ONLY, app)
+        self.options = cast("Options", checked)
         check_schedule(self.options.get("schedule"), self.name)
         self._limits: TaskLimits | None = None
         if retry_on is not None or soft_timeout_ms is not None:
@@ -144,6 +145,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             )
         self._parameters = Parameters(function, self.name, sensitive)
         self.sensitive = self._parameters.sensitive
+        self.fit = Fit(self.name, self._parameters.signature, wait_for_worker)
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._simple = self._parameters.simple
@@ -183,7 +185,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         32 strings, of 4 KiB together.
         """
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
-        checked = checked_options(with_start(options), self.name, ["delay", "run_at", "headers"])
+        checked = checked_options(with_start(options), self.name, CALL_ONLY, self.app)
         check_limits(checked.get("limits"), self._parameters, self.name)
         if self._limits is not None:
             self._limits.hard_timeout(checked.get("timeout_ms"))
@@ -529,65 +531,3 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
 
 
 explain_attributes(Task, "task", TASK_ATTRIBUTES)
-
-
-@overload
-def task(function: Callable[P, R], /) -> Task[P, R]: ...
-
-
-@overload
-def task(
-    *, name: str | None = None, aliases: Sequence[str] = (), **options: Unpack[TaskKeywords]
-) -> Callable[[Callable[P, R]], Task[P, R]]: ...
-
-
-def task(
-    function: Callable[..., Any] | None = None,
-    /,
-    *,
-    name: str | None = None,
-    aliases: Sequence[str] = (),
-    run_in: RunIn | None = None,
-    check_result: bool = True,
-    retry_on: RetryOn | None = None,
-    soft_timeout: timedelta | None = None,
-    soft_timeout_ms: Duration | None = None,
-    sensitive: Sequence[str] | None = (),
-    **options: Unpack[TaskOptions],
-) -> Any:
-    """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
-
-    Args:
-        function: A plain or async function whose parameters can be passed by name.
-        name: The name stored in each job. Default: the function's name.
-        aliases: Earlier names of the task, whose jobs its workers also run.
-        run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
-            thread.
-        check_result: If false, the result is converted to the annotation in the reading process,
-            even if that changes it.
-        retry_on: Retry only these exception classes and their subclasses. Any other error of the
-            function, except `RetryLater`, ends the job. Default: retry all.
-        soft_timeout: Raise `SoftTimeout` inside the function after this long. It must be below
-            `timeout`, which then defaults to 30 s more.
-        sensitive: The names of arguments to mask in lists, searches, logs, errors and exports.
-            They are still stored as they are.
-        **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
-            `timeout`, `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for
-            the `…_ms` ones.
-            With a recurring `schedule`, the task's workers keep one job that calls it.
-
-    Raises:
-        TypeError: The function cannot be a task; the message names the parameter.
-    """
-    make = partial(
-        Task,
-        name=name,
-        aliases=aliases,
-        run_in=run_in,
-        options=cast("Options", options),
-        check_result=check_result,
-        retry_on=retry_on,
-        soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),
-        sensitive=sensitive,
-    )
-    return make if function is None else make(function)

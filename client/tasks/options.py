@@ -33,7 +33,13 @@ class JobDurations(TypedDict, total=False):
     deadline: timedelta | None
 
 
-class TaskOptions(JobDurations, CreateKeywords, total=False):
+class Pinning(TypedDict, total=False):
+    """The option of a task that sets `pin` to the name of its app."""
+
+    pinned: bool
+
+
+class TaskOptions(JobDurations, Pinning, CreateKeywords, total=False):
     """The options of all jobs of a task."""
 
 
@@ -53,9 +59,10 @@ class RunSettings(TypedDict, total=False):
     soft_timeout: timedelta | None
     soft_timeout_ms: Duration | None
     sensitive: Sequence[str] | None
+    wait_for_worker: timedelta | None
 
 
-class TaskDefaults(RunSettings, JobDurations, JobKeywords, total=False):
+class TaskDefaults(RunSettings, JobDurations, Pinning, JobKeywords, total=False):
     """The arguments of `@task` for which an app can have defaults."""
 
 
@@ -63,6 +70,7 @@ class TaskKeywords(RunSettings, TaskOptions, total=False):
     """The arguments of `@task`, besides the task's names."""
 
 
+CALL_ONLY = ("delay", "run_at", "headers")
 DECORATOR_ONLY = ("name", "aliases", *RunSettings.__annotations__)
 """The arguments of `@task` that `with_options` cannot change."""
 
@@ -81,7 +89,9 @@ def with_start(options: Mapping[str, Any]) -> dict[str, Any]:
     return {**rest, "schedule": After(delay) if run_at is None else At(run_at)}
 
 
-def checked_options(options: Mapping[str, Any], task: str, others: Sequence[str]) -> dict[str, Any]:
+def checked_options(
+    options: Mapping[str, Any], task: str, others: Sequence[str], app: Any
+) -> dict[str, Any]:
     """Return options under their `…_ms` names, with tags as tuples. Raises TypeError.
 
     `others` are the caller's own keywords, which the error for an unknown one lists too.
@@ -94,7 +104,21 @@ def checked_options(options: Mapping[str, Any], task: str, others: Sequence[str]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
     warn_if_seconds(options.get("schedule"), task)
-    return {**options, **fields}
+    return _with_pin({**options, **fields}, app, task)
+
+
+def _with_pin(options: dict[str, Any], app: Any, task: str) -> dict[str, Any]:
+    """Replace `pinned` with the job option `pin`. Raises TypeError."""
+    if (pinned := options.pop("pinned", None)) is None:
+        return options
+    if not isinstance(pinned, bool):
+        raise TypeError(f"task {task!r}: pinned takes True or False, got {pinned!r}")
+    if pinned and app is None:
+        raise TypeError(
+            f"task {task!r}: only the task of an app can be pinned; write "
+            "app = App(name, version=...) and @app.task(pinned=True)"
+        )
+    return {**options, "pin": app.name if pinned else ""}
 
 
 def _check_retry(retry: object, caller: str) -> None:

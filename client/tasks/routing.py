@@ -11,8 +11,15 @@ from timeball.client.handlers.executors import (
     HandlerSpec,
     check_importable,
 )
-from timeball.client.messages import MAX_CLAIMED_TASKS, MAX_TASK_NAME
+from timeball.client.messages import (
+    MAX_CLAIMED_TASKS,
+    MAX_TASK_NAME,
+    VERSION_TAG,
+    Decline,
+    Delivery,
+)
 from timeball.client.tasks.app import App
+from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
 
@@ -46,6 +53,11 @@ class TaskRoute:
     def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
         self._queue = queue
         self._tasks = {name: each for each in tasks for name in (each.name, *each.aliases)}
+        shapes = sorted((name, each.fit.shape) for name, each in self._tasks.items())
+        self.code = digest(repr(shapes).encode())
+        """Equal for workers that accept the same jobs."""
+        apps = {each.app for each in tasks if each.app is not None and each.app.version}
+        self.tags = tuple(sorted({f"{VERSION_TAG}{app.name}@{app.version}" for app in apps}))
 
     @property
     def claimable(self) -> tuple[str, ...]:
@@ -79,6 +91,18 @@ class TaskRoute:
             return self._tasks[context.delivery.payload["task"]]
         except (KeyError, TypeError):
             return None
+
+    def decline(self, delivery: Delivery) -> Decline | None:
+        """Return the report for a job that should wait for a worker with other code."""
+        try:
+            payload = delivery.payload
+            fit = self._tasks[payload["task"]].fit
+            misfit = fit.misfit(payload.get("args", {}))
+        except (AttributeError, KeyError, TypeError):  # running it gives a clear error
+            return None
+        if not (misfit and fit.wait_ms):
+            return None
+        return Decline(delivery.execution_id, delivery.token, self.code, misfit, fit.wait_ms)
 
     def __call__(self, context: ExecutionContext) -> HandlerSpec:
         try:

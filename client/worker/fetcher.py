@@ -18,11 +18,13 @@ import inspect
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.older_servers import TaskFilter
+from timeball.client.tasks import TaskRoute
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
@@ -103,6 +105,12 @@ class Fetcher:
         tasks = shared.queues[queue].tasks
         self._names_tasks = bool(tasks) and (takes_any or "tasks" in parameters)
         self._filter = TaskFilter(tasks if self._names_tasks else ())
+        route = shared.queues[queue].route
+        self._route = route if isinstance(route, TaskRoute) else None
+        if self._route is not None and (takes_any or "code" in parameters):
+            self._claim_options["code"] = self._route.code
+        else:
+            self._route = None  # a job that it declined would come back at once
         self._keeper, self._reporter = shared.keeper, reporter
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
@@ -264,7 +272,7 @@ class Fetcher:
                 lease_ms=worker.lease_ms,
                 request_id=claim.request_id,
                 timeout_ms=worker.lease_ms - worker.wait_ms,
-                tags=worker.tags,
+                tags=self._shared.queues[self._queue].tags,
                 **options,
             )
         except InvalidRequest as error:
@@ -309,6 +317,25 @@ class Fetcher:
             await asyncio.sleep(QUIET_MS / 1_000)  # it counts as open, which delays the next
 
     def _pass_on(self, leases: list[Lease], claimed: Claimed) -> None:
+        """Run the leases whose arguments fit their tasks, and decline the others."""
+        if self._route is None:
+            self._run(leases, claimed)
+            return
+        fitting = []
+        for lease in leases:
+            if (report := self._route.decline(lease.delivery)) is None:
+                fitting.append(lease)
+            else:
+                self._reporter.decline(lease, report, partial(self._run_anyway, lease, claimed))
+        self._run(fitting, claimed)
+
+    def _run_anyway(self, lease: Lease, claimed: Claimed) -> None:
+        if self._stopped or lease.context.is_interrupted:
+            self._reporter.release(lease)
+        else:
+            self._run([lease], claimed)
+
+    def _run(self, leases: list[Lease], claimed: Claimed) -> None:
         self.slots.add(self._admission.admit(leases, claimed, self))
         if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)

@@ -15,6 +15,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from timeball.client.api.client import Client
 from timeball.client.errors import (
     ACCESS_ERRORS,
@@ -55,6 +57,7 @@ class Registration:
         self._listed = False
         self._store_problem = store_problem
         self._store_field = NewerField("store_problem")
+        self._tags_field = NewerField("tags")
         self._changed = asyncio.Event()
 
     def repeat(self) -> None:
@@ -69,13 +72,16 @@ class Registration:
             options, now_ms = limit.copy(), self._client._policy.now_ms()
             if (problem := self._store_problem()) and not self._store_field.is_omitted(now_ms):
                 options["store_problem"] = problem
+            queues = self._queues
+            if self._tags_field.is_omitted(now_ms):
+                queues = [replace(each, tags=()) for each in queues]
             try:
                 await self._client.describe_worker(
-                    self._name, self._queues, host=self._host, version=self._version, **options
+                    self._name, queues, host=self._host, version=self._version, **options
                 )
                 self._listed, self.problem = True, ""
             except TimeballError as error:
-                if self._store_field.rejected_by(error, now_ms):
+                if any(x.rejected_by(error, now_ms) for x in (self._store_field, self._tags_field)):
                     continue
                 self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)

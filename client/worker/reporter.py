@@ -30,13 +30,14 @@ from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import (
     MAX_BATCH,
     SMALL_VALUE_BYTES,
+    Decline,
     Failure,
     Hold,
     Report,
     Success,
     Suspension,
 )
-from timeball.client.older_servers import ReportFallback
+from timeball.client.older_servers import ReportFallback, lacks_route
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
@@ -204,6 +205,9 @@ class Reporter:
         self._suspensions = ReportQueue[Suspension](
             ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
+        self._declines = ReportQueue[Decline](self._send_declines, self._settle_declines, 0, rng)
+        self._if_refused: dict[Lease, Callable[[], None]] = {}
+        self._logged_misfits: set[str] = set()
         self._large_results: set[Lease] = set()
         self._garbage_bytes = 0
         self.uploads: dict[asyncio.Task[None], Lease] = {}
@@ -215,6 +219,7 @@ class Reporter:
             self._failures,
             self._releases,
             self._suspensions,
+            self._declines,
         )
 
     @property
@@ -227,6 +232,7 @@ class Reporter:
         if len(self._large_results) >= MAX_LARGE_RESULTS and not self._transfers.are_waiting:
             return False
         outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
+        outcomes += len(self._declines)
         return outcomes < MAX_UNACKNOWLEDGED and not self._releases
 
     @property
@@ -333,6 +339,15 @@ class Reporter:
         self._releases.put(lease, lease.release)
         self.notifier.notify_interrupted(lease)
 
+    def decline(self, lease: Lease, report: Decline, if_refused: Callable[[], None]) -> None:
+        """Leave an execution to workers with other code, unless it has waited for long enough."""
+        lease.finished = True
+        self._if_refused[lease] = if_refused
+        self._declines.put(lease, report)
+        if report.message not in self._logged_misfits and len(self._logged_misfits) < MAX_BATCH:
+            self._logged_misfits.add(report.message)
+            log.warning("jobs whose arguments do not fit wait for other code: %s", report.message)
+
     def suspend(self, lease: Lease) -> None:
         """Report that a handler has suspended its execution."""
         durable = lease.context.durable
@@ -370,6 +385,24 @@ class Reporter:
         if timed and keeper.holds_timeouts is not False:
             await keeper.beat(timed, self._shared.client)
         return await self._shared.client.start(holds)
+
+    async def _send_declines(self, declines: Sequence[Decline]) -> list[Report]:
+        try:
+            return await self._shared.client.decline(declines)
+        except TimeballError as error:
+            if not (isinstance(error, Conflict) or lacks_route(error)):
+                raise
+        return [Report(x.execution_id, "stale", 409, refusal="too old") for x in declines]
+
+    def _settle_declines(self, leases: list[Lease], responses: Responses) -> None:
+        for place, lease in enumerate(leases):
+            if_refused = self._if_refused.pop(lease)
+            if isinstance(responses, TimeballError) or responses[place].refusal:
+                lease.finished = False
+                if_refused()
+            else:
+                self._settle("released", [lease], [responses[place]])
+        self._acknowledged()
 
     async def _send_suspensions(self, suspensions: Sequence[Suspension]) -> list[Report]:
         try:

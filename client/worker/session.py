@@ -131,7 +131,9 @@ class Session:
             )
             fetcher.slots.on_capacity = fetcher.wake
         described = [
-            ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
+            ServedQueue(
+                queue=queue, tasks=served.tasks, concurrency=served.concurrency, tags=served.tags
+            )
             for queue, served in queues.items()
         ]
         self.registration = Registration(client, self._name, described, self._store.take_problem)

@@ -27,6 +27,8 @@ class QueueOptions(NamedTuple):
     prefetch: int | None
     tasks: tuple[str, ...] = ()
     """The tasks that its claims name; none if the handler takes any job."""
+    tags: tuple[str, ...] = ()
+    """The worker's tags, and those of the versions of the tasks' apps."""
 
 
 class WorkerOptions(NamedTuple):

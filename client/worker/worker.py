@@ -217,7 +217,8 @@ class Worker:
             raise ValueError(f"concurrency must be 1 to 100000, got {slots}")
         if prefetch is not None and not 0 <= prefetch <= 100_000:
             raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
-        self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks)
+        tags = self._options.tags + (route.tags if isinstance(route, TaskRoute) else ())
+        self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks, tags)
         expect_worker(queue)
 
     @property

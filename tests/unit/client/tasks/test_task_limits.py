@@ -68,7 +68,7 @@ async def test_invalid_arguments_are_retried_despite_retry_on():
     async def newer(code: int): ...
 
     failure = await failure_of(newer, 1, served=limited.raise_in_loop)
-    assert (failure.error_type, len(failure.execution.attempts)) == ("InvalidArguments", 2)
+    assert (failure.error_type, failure.execution.attempts_used) == ("InvalidArguments", 2)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,47 @@
+"""Client methods for the versions of apps and the runs that are pinned to them."""
+
+from __future__ import annotations
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, segment
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+
+
+class VersionCalls(BaseClient):
+    """The version methods of `Client`. A version is named `APP@VERSION`, such as "shop@1.4".
+
+    The `warnings` of a response say if no current worker has the version.
+    """
+
+    async def versions(self) -> list[messages.VersionView]:
+        """Return the versions that have workers or unfinished pinned runs, sorted by name."""
+        return (await self._get("/v1/versions", messages.VersionList)).versions
+
+    async def drain_version(self, version: str) -> messages.VersionState:
+        """Give a version's workers only the runs that are pinned to it, until `resume_version`."""
+        path = f"/v1/versions/{segment(version)}/drain"
+        return await self._call(HttpCall("POST", path, messages.VersionState))
+
+    async def resume_version(self, version: str) -> messages.VersionState:
+        """Give the workers of a draining version any job again, as a rollback needs."""
+        path = f"/v1/versions/{segment(version)}/resume"
+        return await self._call(HttpCall("POST", path, messages.VersionState))
+
+    async def move_runs(
+        self, *, to: str, version: str | None = None, execution_id: str | None = None
+    ) -> messages.RunsMoved:
+        """Pin unfinished runs to another version, which must be able to replay their checkpoints.
+
+        A run that is running changes its version at its next suspension or retry.
+
+        Args:
+            to: A version of the same app.
+            version: Move all runs of this version.
+            execution_id: Move only this run, with its children.
+
+        Raises:
+            Conflict: The execution has ended, or is not pinned.
+        """
+        body = encode_request(messages.RunsMove(to=to, version=version, execution_id=execution_id))
+        path, repeat = "/v1/versions/move", Repeat.ALWAYS_SAFE
+        return await self._call(HttpCall("POST", path, messages.RunsMoved, body, repeat=repeat))

@@ -1,0 +1,84 @@
+"""The `@task` decorator, for a task without an app."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
+
+from timeball.client.handlers.executors import RunIn
+from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.messages.durations import either
+from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.options import TaskKeywords, TaskOptions
+from timeball.client.times import Duration
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@overload
+def task(function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+@overload
+def task(
+    *, name: str | None = None, aliases: Sequence[str] = (), **options: Unpack[TaskKeywords]
+) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+
+
+def task(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    aliases: Sequence[str] = (),
+    run_in: RunIn | None = None,
+    check_result: bool = True,
+    retry_on: RetryOn | None = None,
+    soft_timeout: timedelta | None = None,
+    soft_timeout_ms: Duration | None = None,
+    sensitive: Sequence[str] | None = (),
+    wait_for_worker: timedelta | None = None,
+    **options: Unpack[TaskOptions],
+) -> Any:
+    """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
+
+    Args:
+        function: A plain or async function whose parameters can be passed by name.
+        name: The name stored in each job. Default: the function's name.
+        aliases: Earlier names of the task, whose jobs its workers also run.
+        run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
+            thread.
+        check_result: If false, the result is converted to the annotation in the reading process,
+            even if that changes it.
+        retry_on: Retry only these exception classes and their subclasses. Any other error of the
+            function, except `RetryLater`, ends the job. Default: retry all.
+        soft_timeout: Raise `SoftTimeout` inside the function after this long. It must be below
+            `timeout`, which then defaults to 30 s more.
+        sensitive: The names of arguments to mask in lists, searches, logs, errors and exports.
+            They are still stored as they are.
+        wait_for_worker: How long a job whose argument names do not fit the function waits for a
+            worker with other code, before its attempts fail. Default: an hour.
+        **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
+            `timeout`, `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for
+            the `…_ms` ones.
+            With a recurring `schedule`, the task's workers keep one job that calls it.
+
+    Raises:
+        TypeError: The function cannot be a task; the message names the parameter.
+    """
+    make = partial(
+        Task,
+        name=name,
+        aliases=aliases,
+        run_in=run_in,
+        options=cast("Options", options),
+        check_result=check_result,
+        retry_on=retry_on,
+        soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),
+        sensitive=sensitive,
+        wait_for_worker=wait_for_worker,
+    )
+    return make if function is None else make(function)
