@@ -552,7 +552,8 @@ def test_overload_is_rejected_up_front_and_admitted_work_finishes_in_time(load: 
             while True:
                 await asyncio.sleep(0.001)
                 if bench.replica.applied < len(bench.replica.log):
-                    await asyncio.sleep(len(bench.entries()[bench.replica.applied]) / 1000)
+                    entry = bench.replica.log[bench.replica.applied]
+                    await asyncio.sleep(len(operations(entry)) / 1000)
                     bench.replica.commit()
 
         def propose(op: str, *, is_new_work: bool = False) -> asyncio.Future[object]:
