@@ -82,7 +82,7 @@ class Scheduler(SchedulerHooks):
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
             context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
-            on_work_ready=self._on_work_ready, is_awaited=self._is_awaited,
+            on_work_ready=self._on_work_ready, has_claim=self._has_claim,
             earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
         self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
@@ -474,7 +474,7 @@ class Scheduler(SchedulerHooks):
     def _on_work_ready(self, queue: str) -> None:
         self.claims.on_work_ready(queue)
 
-    def _is_awaited(self, execution: Execution) -> bool:
+    def _has_claim(self, execution: Execution) -> bool:
         requires, task = self.ready.needs(execution)
         return self.claims.waiters.wants(execution.job.queue, requires, "", task)
 

@@ -5,8 +5,9 @@ changes. Shares that are bound to claims in flight count as taken, so no claim i
 
 At a named limit the lanes go strictly by rank, so cheap jobs cannot pass a costly one for ever. The
 lane whose turn has come gets a *promise*: its share is kept until a claim takes its head. A promise
-lapses, because the worker may be gone, and lasts twice as long the next time. A lane that has been
-sent back and forth between gates also gets promises from the more specific ones while it waits.
+lapses, because the worker may be busy or gone. For one lane of a queue at a time, it lasts twice as
+long after each lapse. A lane that has been sent back and forth between gates also gets promises
+from the more specific ones while it waits.
 
 A concurrency key has no order of its own and makes no promises: the ready queue decides.
 """
@@ -410,12 +411,17 @@ class Gatekeeper:
     ) -> None:
         if gates:
             lane.promised = _reserve(gates, uses)
-            lasts_ms = PROMISE_MS << min(lane.lapses, _MAX_DOUBLINGS)
+            lasts_ms = PROMISE_MS
+            if lane.queue is not None and lane.queue.first_promised is None:
+                lane.queue.first_promised = lane
+                lasts_ms <<= min(lane.lapses, _MAX_DOUBLINGS)
             lane.lapse = self.timers.insert(now_ms + lasts_ms, lane)
 
     def _withdraw_promise(self, lane: Lane) -> None:
         if lane.lapse is not None:
             self.timers.cancel(lane.lapse)
+            if lane.queue is not None and lane.queue.first_promised is lane:
+                lane.queue.first_promised = None
             shares, lane.promised, lane.lapse = lane.promised, [], None
             self._free(shares)
 

@@ -111,6 +111,8 @@ class QueueLanes:
         """The executions of the lanes that wait at a concurrency key, and at a named limit."""
         self.claimed: set[Needs] = set()
         """The `Lane.needs` that claims have met lately, so that a worker can be expected."""
+        self.first_promised: Lane | None = None
+        """The one lane whose promise may last longer than usual."""
         self._counts: dict[int, int] = {}
         """The executions by due time."""
         self._due_times: list[int] = []

@@ -362,7 +362,7 @@ class LeaseAhead:
     def may_bind_sole(self, queue: str) -> bool:
         """Whether the only waiting claim of a queue may be leased ahead.
 
-        Never in a queue with settings: a recalled lease has still used up its rate limit.
+        Never in a queue with limits: until it is recalled, the lease takes a share of them.
         """
         allowed = self.sole.allows(queue, self._timers.monotonic_ms())
         return allowed and self._limits.limiter(queue) is None

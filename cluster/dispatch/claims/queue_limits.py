@@ -152,25 +152,27 @@ class QueueLimits:
         step: int,
         now_ms: Callable[[], int],
         on_work_ready: Callable[[str], None],
-        is_awaited: Callable[[Execution], bool],
+        has_claim: Callable[[Execution], bool],
         earlier: Callable[[int], None],
         wake: Callable[[], None],
     ) -> None:
         """`on_work_ready` is called with a queue that has capacity again. `earlier` requests a call
-        of `advance` at a time on the due-time clock; `wake` requests one now.
+        of `advance` at a time on the due-time clock; `wake` requests one now. `has_claim` returns
+        whether a waiting claim could take an execution.
         """
         self._state = state
         self._ready = ready
         self._step = step
         self._now_ms = now_ms
         self._on_work_ready = on_work_ready
+        self._has_claim = has_claim
         self._earlier = earlier
         self._wake = wake
         self._limiters: dict[str, QueueLimiter] = {
             name: QueueLimiter(state, name) for name in state.configured
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
-        self.gates = Gatekeeper(state, ready, self._has_key, is_awaited, max(now_ms(), 0))
+        self.gates = Gatekeeper(state, ready, self._has_key, self._is_awaited, max(now_ms(), 0))
         self._index = state.applied_index
         """The latest entry whose changes of named limits are known."""
 
@@ -348,6 +350,10 @@ class QueueLimits:
         limiter = self._limiters.get(job.queue)
         key = job.options.concurrency_key
         return limiter is None or limiter.key_capacity(key, key_right(execution)) > 0
+
+    def _is_awaited(self, execution: Execution) -> bool:
+        limiter = self._limiters[execution.job.queue]
+        return limiter.room(self._now_ms()) > 0 and self._has_claim(execution)
 
     def _run(self, now_ms: int, more_steps: int = 0, matching: str = "") -> None:
         """Move lanes for a bounded time. A claim is already taking from the queue `matching`."""

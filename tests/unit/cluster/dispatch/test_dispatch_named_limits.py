@@ -153,6 +153,17 @@ async def test_queue_without_workers_takes_nothing_from_the_others(world):
     assert names(await world.claim()) == waiting
 
 
+async def test_paused_queue_takes_nothing_from_the_others(world):
+    await declare(world, places=1)
+    await world.write(op.ConfigureQueue("paused", -1, QueueChange("paused")))
+    await world.create(job(api()))
+    (lease,) = await world.claim()
+    world.start_claim("paused")
+    *_, waiting = await world.create(job(api(), queue="paused"), job(api()))
+    await world.succeed(lease)
+    assert names(await world.claim()) == [waiting]
+
+
 async def test_share_is_kept_for_the_next_in_line_but_not_for_a_worker_that_is_gone(world):
     await declare(world, places=1)
     await world.create(*[job(api(), queue="gone")] * 2)
