@@ -102,7 +102,7 @@ STATE = (
         f"{ADMISSION}::settle",
         "if before.settled:",
         "if False:",
-        ["test_settling_corrects_the_cost_once"],
+        ["test_only_the_first_settlement_corrects_the_cost"],
     ),
 )
 

@@ -323,7 +323,7 @@ def test_deadline_resumes_an_execution_without_its_acquire(log):
 
 
 @pytest.mark.parametrize("real", [1, 25])
-def test_settling_corrects_the_cost_once(log, real):
+def test_only_the_first_settlement_corrects_the_cost(log, real):
     log.declare(rate=TEN_A_SECOND)
     run = log.submit()
     log.acquire(run, "q", api(6))
