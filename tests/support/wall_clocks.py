@@ -70,16 +70,18 @@ class Clocks:
         self.skipped: list[list[Wall]] = []
         """The wall times that the clocks skipped just before this step."""
         step = datetime.timedelta(seconds=step_s)
+        longest = datetime.timedelta(seconds=LONGEST_CHANGE_S)
         last_shown: dict[Wall, int] = {}
         info = place(zone)
         for at in self.instants:
-            wall = datetime.datetime.fromtimestamp(at, info).replace(tzinfo=None)
+            local = datetime.datetime.fromtimestamp(at, info)
+            wall = Wall.combine(local.date(), local.time())  # much faster than `replace`
             earlier = last_shown.get(wall)
             self.shown_before.append(earlier is not None and at - earlier <= LONGEST_CHANGE_S)
             leapt: list[Wall] = []
             if self.walls:
                 missing = self.walls[-1] + step
-                if missing < wall <= missing + datetime.timedelta(seconds=LONGEST_CHANGE_S):
+                if missing < wall <= missing + longest:
                     while missing < wall:
                         leapt.append(missing)
                         missing += step

@@ -79,12 +79,12 @@ def oracle(local_times, minutes, hours):
 
     if minutes.startswith("*") or hours.startswith("*"):
         return [at for at, wall in local_times if matches(wall)]
-    fires = set()
-    latest = local_times[0][1] - datetime.timedelta(minutes=1)
+    fires, minute = set(), datetime.timedelta(minutes=1)
+    latest = local_times[0][1] - minute
     for at, wall in local_times:
         # The new local minutes up to this one: more than one after a gap.
         while latest < wall:
-            latest += datetime.timedelta(minutes=1)
+            latest += minute
             if matches(latest):
                 fires.add(at)
     return sorted(fires)
