@@ -23,11 +23,12 @@ if __name__ == "__main__":
 
 from msgspec.structs import replace
 
-from support.sim import run, store
+from support.sim import limit_uses, run, store
 from support.sim.clients import (
     durable,
     enqueuers,
     members,
+    named_limits,
     reader,
     stored_values,
     tasks,
@@ -174,6 +175,27 @@ FULL_BUDGET = Scenario(
     real_worker=True,
     limits=Limits(max_state_bytes=60_000),
 )
+LIMITED_JOBS = Scenario(
+    3,
+    patches=[
+        (limit_uses, "SHARE", 1.0),
+        (named_limits, "MEAN_PAUSE_S", 0.3),
+        misbehaving(1.0),
+    ],
+    workers=3,
+    submitters=12,
+    named_limits=True,
+)
+LIMITED_STEPS = Scenario(
+    2,
+    patches=[
+        (tasks, "WAVES", (lambda *_: [tasks.Step("timeout", 1)],)),
+        (tasks, "LARGE_BYTES", (4_000,)),
+        (named_limits, "MEAN_PAUSE_S", 3.0),
+    ],
+    real_worker=True,
+    named_limits=True,
+)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
@@ -226,6 +248,14 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "leases-never-end": (CRASHES, {"stuck"}),
     "followers-differ": (JOBS, {"digests", "replicas"}),
     "limits-forgotten": (JOBS, {"limits"}),
+    "costs-are-not-counted": (LIMITED_JOBS, {"limit_rate"}),
+    "places-are-not-counted": (LIMITED_JOBS, {"limit_places"}),
+    "paused-keys-are-granted": (LIMITED_JOBS, {"limit_paused"}),
+    "holds-of-keys-are-lost": (LIMITED_STEPS, {"limit_held"}),
+    "api-keys-have-every-limit": (LIMITED_JOBS, {"limit_access"}),
+    "nothing-is-given-back": (LIMITED_JOBS, {"limit_kept"}),
+    "repeated-steps-are-free": (LIMITED_STEPS, {"limit_unpaid"}),
+    "replays-pay-again": (LIMITED_STEPS, {"limit_twice"}),
     "receipts-are-not-consulted": (LOST_RESPONSES, {"idempotency"}),
     "silence-counts-as-loss": (SLOW_SNAPSHOT, {"flow"}),
     "pause-keeps-the-pending-occurrence": (timetables("pause", "resume"), {"pause"}),

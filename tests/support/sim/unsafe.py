@@ -19,6 +19,7 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
+from support.sim.unsafe_limits import LIMIT_BUGS
 from timeball.client.api import batching, stored_values
 from timeball.client.store import access
 from timeball.client.store.sweep import Sweep
@@ -287,6 +288,7 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "sweep-writes-no-notes": lambda: [(Sweep, "apply", _forget_the_expired)],
     "job-sent-alone-gets-a-new-time-limit": _job_sent_alone_gets_a_new_time_limit,
     **DURABLE_BUGS,
+    **LIMIT_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},
 }
 """The patches, by name."""
