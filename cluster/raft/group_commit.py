@@ -32,7 +32,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
-from timeball.cluster.raft.backpressure import DrainRate, EntrySizer
+from timeball.cluster.raft.backpressure import BUSY_ITEMS, DrainRate, EntrySizer, Spacing
 from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings
 from timeball.cluster.raft.errors import (
     ConsensusError,
@@ -60,15 +60,6 @@ _IN_PROGRESS_SHARE = 0.5
 Sources get the remainder, and each of the three may use what the others leave.
 """
 
-_FULL_SHARE = 0.75
-"""An entry above this share of its capacity counts as full; the next is likely to be full too."""
-_MIN_SPACING_SHARE = 0.4
-"""The share of `spacing_s` that follows an almost empty or a full entry."""
-_BUSY_ITEMS = 30
-"""An entry with at least this many items is followed by the whole spacing."""
-_LONE_SPACING_SHARE = 0.15
-_LONE_BURST = 8
-"""Entries with a single item keep this share of `spacing_s` on average, but so many need none."""
 _PATIENT_FACTOR = 4
 _MAX_PATIENCE_S = 0.03
 """Operations that may wait keep this multiple of `spacing_s`, up to this time."""
@@ -141,6 +132,7 @@ class GroupCommit(Observer):
         """Slots of new work in the entries in flight."""
         self._sizer = EntrySizer(settings)
         self._drain_rate = DrainRate(settings)
+        self._spacing = Spacing(settings)
         self._share_exceeded = False
         """Whether either queue exceeded its share in the latest entry."""
         self._in_progress_exceeded_share = False
@@ -153,8 +145,6 @@ class GroupCommit(Observer):
         self._woken = False
         self._flush_at: asyncio.Handle | None = None
         self._not_before = float("-inf")
-        self._lone_until = float("-inf")
-        """When the latest entries with a single item would have ended, had they been spaced."""
         self._urgent = False
         """Whether a source, or an operation that may not wait, needs the next entry."""
         self._patient_until = float("-inf")
@@ -497,27 +487,15 @@ class GroupCommit(Observer):
         self._in_flight.append(written)
         self._in_flight_slots += slots
         now = self._clock()
-        self._not_before = self._earliest_after(written.weight, now)
+        self._not_before = self._spacing.after(written.weight, self._sizer.slots, self.pending, now)
         patience_s = min(_PATIENT_FACTOR * self._settings.spacing_s, _MAX_PATIENCE_S)
         self._patient_until = now + patience_s
         single = slots == 1 if slots else self._single_submit
-        self._single_submit = single and written.weight < _BUSY_ITEMS
+        self._single_submit = single and written.weight < BUSY_ITEMS
         self.load += (min(1.0, written.weight / self._sizer.slots) - self.load) * _LOAD_SHARE
         self.entries += 1
         self.operations += len(proposals)
         self._watch_deadlines()
-
-    def _earliest_after(self, weight: int, now: float) -> float:
-        """Return the earliest time of the entry that follows one with `weight` items."""
-        spacing_s = self._settings.spacing_s
-        if weight == 1:
-            each_s = _LONE_SPACING_SHARE * spacing_s
-            self._lone_until = max(self._lone_until, now) + each_s
-            return self._lone_until - _LONE_BURST * each_s
-        full = bool(self.pending) or weight > _FULL_SHARE * self._sizer.slots
-        busy = 0.0 if full else min(1.0, weight / _BUSY_ITEMS)
-        self._lone_until = now + _LONE_BURST * _LONE_SPACING_SHARE * spacing_s
-        return now + spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
 
     def _encoded(self, proposals: list[Proposal]) -> bytes:
         try:
