@@ -115,6 +115,10 @@ class ScriptCalls:
                     return _printed(await run.receive(name, object, timeout_ms=timeout_ms))
                 case channel.CallChild(name, job):
                     return _printed(await run.call(name, msgspec.msgpack.decode(job, type=NewJob)))
+                case channel.WaitFor(name, job_id):
+                    return _printed(await run.wait_for(name, job_id))
+                case channel.Patched(name):
+                    return Finished(0 if await run.patched(name) else 1)
                 case channel.Snooze(delay_ms):
                     raise Snooze(timedelta(milliseconds=delay_ms))
                 case channel.Misuse(problem):

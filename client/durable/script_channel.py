@@ -61,6 +61,19 @@ class CallChild(Request, frozen=True, tag="Call"):
     unchecked: bool = False
 
 
+class WaitFor(Request, frozen=True):
+    """Waits for an existing job."""
+
+    name: str
+    job_id: str
+
+
+class Patched(Request, frozen=True):
+    """Asks whether the run takes the code that a deploy has added."""
+
+    name: str
+
+
 class Snooze(Request, frozen=True):
     """Runs the script again later."""
 
@@ -87,7 +100,7 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     problem: str = ""
 
 
-AnyRequest = Checkpoint | Sleep | Receive | CallChild | Snooze | Misuse
+AnyRequest = Checkpoint | Sleep | Receive | CallChild | WaitFor | Patched | Snooze | Misuse
 
 
 def encode_line(message: Request | RunCommand | Finished) -> bytes:

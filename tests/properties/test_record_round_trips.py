@@ -53,6 +53,7 @@ PRESENT_MS = golden.EPOCH_MS - DAY_MS
 
 NOT_LOG_TIMES = fields(
     Deadlines="times",
+    Awaited="nominal_ms",
     KeyState="held_until_ms check_ms",
     LimitDefinition="held_until_ms",
     Job="executions",

@@ -138,6 +138,8 @@ def sample(endpoint, ids):
     body = matching[0] if matching else {} if endpoint.body else None
     path = endpoint.path.replace("limits/{name}", "limits/{limit}")
     path = path.replace("{version}", "shop@1")
+    if endpoint.id == "continueExecution":
+        ids = ids | {"execution_id": ids["dead"]}
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query

@@ -20,7 +20,7 @@ from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointWrite
+from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -65,7 +65,7 @@ NOT_IN_SNAPSHOTS = fields(
     QueueCounts="leased_by_key leased_to_workflows idle",
     RecurringJobs="_bounds",
     Declarations="_by_module",
-    DurableIndex="_awaited waiters abandoned shortages returning",
+    DurableIndex="abandoned shortages returning",
     NamedLimits="changed _checks _epoch",
     KeyState="epoch",
     Receipt="_numbers",
@@ -216,6 +216,10 @@ def durable_state():
             driver.apply(
                 WriteCheckpoints([CheckpointWrite(*driver.lease(run), "$", append=append)])
             )
+        other = driver.submit()
+        awaited = Awaited(other.job.id, other.nominal_ms, (other.job.queue,))
+        wait = CheckpointWrite(*driver.lease(run), "wait", CheckpointKind.CALL, awaited=awaited)
+        driver.apply(WriteCheckpoints([wait]))
         driver.fail(driver.call(run, "failed"))
         if dies:
             driver.fail(run)

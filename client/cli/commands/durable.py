@@ -129,6 +129,27 @@ def call(
 
 
 @durable.command()
+@click.argument("name")
+@click.argument("job_id")
+def wait_for(name: str, job_id: str) -> None:
+    """Suspend until an existing job ends, and print its result.
+
+    JOB_ID is the id of a one-time job or of an execution. Exits with 65 if it does not succeed.
+    """
+    _request(channel.WaitFor(name, job_id))
+
+
+@durable.command()
+@click.argument("name")
+def patched(name: str) -> None:
+    """Exit with 1 if the run had passed this point before a deploy added it, and else with 0.
+
+    Each call has an answer of its own. To use one answer twice, keep it in a variable.
+    """
+    _request(channel.Patched(name))
+
+
+@durable.command()
 @click.argument("duration", type=DURATION)
 def snooze(duration: int) -> None:
     """Run the script again after DURATION. This uses no attempt and stores nothing."""

@@ -384,6 +384,31 @@ class Recorder:
                 chosen.append(operations.CancelOverdue(limited[:3]))
             self.apply(index, [*chosen, self.operation(index)])
 
+    def record_awaited_jobs(self, count: int) -> None:
+        """Append entries in which jobs wait for each other, and begin with the tables of others."""
+        rng, machine, job = self.rng, self.machine, NewJob("awaiting", b"\xc0")
+        room = [SetBudget(Budget()), operations.Lead("a", ClusterSettings(keep_finished=5))]
+        self.apply(self.entries[-1][0] + 1, [*room, CreateJobs("", [job] * 3)])
+        for _ in range(count):
+            known = machine.list_executions(queue=job.queue, limit=8).items
+            one, other = rng.choice(known), rng.choice(known)
+            hold, name = (one.job.id, one.nominal_ms, one.token), rng.choice("xy")
+            awaited = durable.Awaited(other.job.id, other.nominal_ms, (job.queue,))
+            archived = rng.choice([None, None, None, durable.Ending(b"\x01")])
+            kind = durable.CheckpointKind.CALL
+            wait = durable.CheckpointWrite(*hold, name, kind, awaited=awaited, archived=archived)
+            kept = list(other.table.checkpoints.values()) if other.table else []
+            table = msgspec.msgpack.encode(durable.TableRecord(checkpoints=kept))
+            ends = [
+                operations.Suspend([durable.Suspension(*hold, waiting_for=(name,))]),
+                operations.Succeed([operations.Success(*hold, b"\x02")]),
+                operations.ContinueExecution(job, table),
+                CancelJobs([other.job.id]),
+            ]
+            claim = Claim("w0", "", 60_000, [(x.job.id, x.nominal_ms) for x in known])
+            chosen = [operations.WriteCheckpoints([wait]), *rng.sample(ends, 2), claim]
+            self.apply(self.entries[-1][0] + 1, chosen)
+
     def record_large_values(self) -> None:
         """Append entries in which one execution fills its table with the largest values."""
         rng, size = self.rng, durable.MAX_VALUE_BYTES
@@ -951,6 +976,7 @@ def main() -> None:
     recorder.record_deadlines_and_pauses(60)
     recorder.record_named_limits(150)
     recorder.record_deploys(40)
+    recorder.record_awaited_jobs(60)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

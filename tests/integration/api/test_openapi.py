@@ -314,6 +314,10 @@ class Fuzzed:
                 case.body |= RULE | {"ui_url": "", "include_output": False}
             if case.path == "/v1/messages":
                 case.body = {"name": "m", "execution_id": next(self.held)["execution_id"]}
+            if case.path.endswith("/continue"):
+                hold, case.body = next(self.held), {}
+                self._post("/v1/executions/complete", {"items": [hold]})
+                case.path_parameters["execution_id"] = hold["execution_id"]
             if case.path.endswith("/end-sleep"):
                 hold, case.body = next(self.held), {}
                 sleep = {"name": f"s{self.counts.total()}", "kind": "sleep", "delay_ms": 3_600_000}

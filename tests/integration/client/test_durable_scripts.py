@@ -208,3 +208,14 @@ async def test_a_repeated_name_with_another_command_fails_unless_unchecked(runni
         await script.stops()
         await script.client.end_sleep(script.id)
         assert (await script.stops()).state == state
+
+
+async def test_a_script_takes_a_patch_and_waits_for_another_job(running):
+    source = """
+        if timeball durable patched new; then
+            timeball durable wait-for other 1-1 || timeball durable checkpoint code -- echo $?
+        fi
+    """
+    async with running(source) as script:
+        assert (await script.stops()).state == "succeeded"
+        assert await script.stored() == {"other": None, "code": "65\n"}

@@ -73,6 +73,14 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await tab.page.get_by_role("textbox", name="Value").fill('{"id": 9007199254740993}')
     await tab.click("Send")
     await client.fail([Failure(*await claim(), non_retryable=True)])
+    await tab.click("Continue from pause")
+    await tab.click("Submit job")
+    await expect(tab.page).not_to_have_url(re.compile(run))
+    continued = tab.page.url.rpartition("/")[2]
+    origin = await anext(client.checkpoints(continued, consistency="strong"))
+    assert origin.value == {"from": run}
+    await tab.go(f"executions/{run}")
+    await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
     await tab.click("Replay from pause")
     await tab.click("Replay")
     await tab.shows("No checkpoint matches")

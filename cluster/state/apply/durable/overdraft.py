@@ -61,7 +61,11 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         # A holder may wait for days. It must not block one that has its wait behind it.
         is_woken = is_woken or any(has_waited(one) for one in line)
         allowed = 1 + is_woken + _leads_workflows(store, line[-1])
-        if sum(root.job.queue == line[-1].job.queue for root in roots) >= allowed:
+        rivals = set(roots)
+        if any(_is_awaited(store, one) for one in line):  # holders that wait for jobs may need it
+            waiting = [holder for holder in holders if table_of(store, holder).awaited]
+            rivals -= {_with_ancestors(store, holder)[-1] for holder in waiting}
+        if sum(root.job.queue == line[-1].job.queue for root in rivals) >= allowed:
             return False
     elif held is not execution and held in parents.values():
         return False  # one child at a time
@@ -138,6 +142,12 @@ def has_waited(execution: Execution) -> bool:
         one.kind is not CheckpointKind.VALUE and one.status is not CheckpointStatus.PENDING
         for one in reversed(execution.table.checkpoints.values())
     )
+
+
+def _is_awaited(store: Store, execution: Execution) -> bool:
+    """Whether an execution other than its parent waits for it."""
+    waiters = store.durable.waiters.get(execution.job.id, ())
+    return any(execution.job.id in table_of(store, one).awaited.values() for one in waiters)
 
 
 def _leads_workflows(store: Store, execution: Execution) -> bool:

@@ -377,3 +377,17 @@ async def test_status_and_attention_list_name_the_limit_that_is_full(quotas, cau
             assert "worker" not in (view.memory_warning or "")
             await world.drain(30)
         assert not health.problems(await world.client.cluster())
+
+
+async def test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_for():
+    @task(queue="big", retry=ONCE)
+    async def waiter(number: int, other_id: str) -> None:
+        await store(number, 4, 60_000)
+        await current_execution().wait_for("other", other_id)
+
+    async with full(64 * MIB, big=100_000) as world:
+        other = await sleeper.with_options(delay=timedelta(minutes=1)).submit(world.client, 0)
+        for number in range(1, 4):
+            await waiter.submit(world.client, number, other.id)
+        async with Worker(world.client, tasks=[sleeper, waiter]):
+            await world.drain(4)

@@ -12,7 +12,7 @@ import { usePoll } from "../../lib/polling.js";
 import { can } from "../../lib/session.js";
 import { toMs } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
-import { endSleepButton, replayFromDialog } from "./controls.js";
+import { continueDialog, endSleepButton, replayFromDialog } from "./controls.js";
 import { errorText } from "./results.js";
 
 /**
@@ -59,7 +59,8 @@ function outcome(checkpoint) {
   return [
     hasValue(checkpoint) && preview(value),
     error && html`<small class="problem bad">${childProblem(error)}</small>`,
-    child_id && html`<small>Child ${link("executions", child_id)}</small>`,
+    child_id &&
+      html`<small>${checkpoint.awaited ? "Job" : "Child"} ${link("executions", child_id)}</small>`,
     status === "pending" && until_at && html`<small>Until ${timestamp(until_at)}</small>`,
   ];
 }
@@ -75,7 +76,7 @@ function checkpointDialog(checkpoint) {
       ["Deadline", timestamp(checkpoint.until_at, true)],
       ["Finished", timestamp(checkpoint.finished_at, true)],
       ["Message", checkpoint.message],
-      ["Child", child_id && link("executions", child_id)],
+      [checkpoint.awaited ? "Job" : "Child", child_id && link("executions", child_id)],
     ])}
     ${hasValue(checkpoint) && codeBlock("Value", showJson(value ?? null, 2))}
     ${error && codeBlock("Error", error.backtrace || childProblem(error))}`,
@@ -86,7 +87,9 @@ function checkpointDialog(checkpoint) {
  * @param {Api.ExecutionView} execution
  * @param {Api.CheckpointView[]} checkpoints
  */
-function checkpointTable({ execution_id: id, state, finished_at, workflow_id }, checkpoints) {
+function checkpointTable(execution, checkpoints) {
+  const { execution_id: id, state, finished_at, workflow_id } = execution;
+  const continuable = can("submit") && finished_at && !workflow_id;
   const replayable = can("admin") && state === "dead" && !workflow_id;
   const actions = (/** @type {Api.CheckpointView} */ one) => [
     !finished_at &&
@@ -95,6 +98,9 @@ function checkpointTable({ execution_id: id, state, finished_at, workflow_id }, 
       one.status === "pending" &&
       endSleepButton(id, one.name),
     replayable && dialogButton("Replay from", one.name, () => replayFromDialog(id, one.name)),
+    continuable &&
+      !one.name.startsWith("$") &&
+      dialogButton("Continue from", one.name, () => continueDialog(execution, one.name)),
     dialogButton("Details", `of checkpoint ${one.name}`, () => checkpointDialog(one)),
   ];
   return table("Checkpoints", checkpoints, (one) => one.name, [

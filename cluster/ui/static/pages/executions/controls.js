@@ -2,10 +2,10 @@
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { field, jsonField } from "../../components/forms.js";
-import { path, send } from "../../lib/api.js";
+import { path, send, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { parseVerbatim } from "../../lib/json.js";
-import { href } from "../../lib/router.js";
+import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
@@ -53,6 +53,7 @@ export function executionControls(execution, job) {
   return [
     repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
     copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
+    copyable && checkpoints > 0 && dialogButton("Continue", "", () => continueDialog(execution)),
     can("submit") &&
       state === "dead" &&
       checkpoints > 0 &&
@@ -88,6 +89,30 @@ export function replayFromDialog(id, name) {
       keys, and their messages become unread. It cannot be undone.
     </p>`,
   );
+}
+
+/**
+ * @param {Api.ExecutionView} execution
+ * @param {string} [name] Without it, the new job goes on from the end.
+ */
+export function continueDialog({ execution_id: id, pinned_to }, name) {
+  const sendOnce = sendingOnce();
+  /** @param {Record<string, string>} values */
+  async function submit({ version }) {
+    const body = { from_checkpoint: name, version };
+    /** @type {Api.JobCreated} */
+    const created = await sendOnce("POST", path`v1/executions/${id}/continue`, body);
+    navigate(href("executions", created.execution_id));
+    return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
+  }
+  const title = name ? `Continue from checkpoint ${name}?` : "Continue as a new job?";
+  return formDialog({ title, confirm: "Submit job", submit }, [
+    html`<p>
+      This submits a new job with ${name ? "the checkpoints before that one" : "these checkpoints"},
+      except those of a clean-up. The other steps run again. This execution stays as it is.
+    </p>`,
+    pinned_to && field("Version", "version", pinned_to, { required: true }),
+  ]);
 }
 
 /**
