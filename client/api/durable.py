@@ -112,6 +112,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         execution_id: str,
         *,
         from_checkpoint: str | None = None,
+        version: str | None = None,
         request_id: str | None = None,
     ) -> messages.JobCreated:
         """Submit a new job that has the checkpoints of a dead, cancelled or succeeded execution.
@@ -123,6 +124,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             execution_id: The original.
             from_checkpoint: Leave out this checkpoint and all later ones, so that their steps run
                 again. Default: go on from the end.
+            version: For a pinned task, the version that runs the new job. Default: the original's.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
         Raises:
@@ -130,7 +132,9 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             Conflict: It has not ended, has no such checkpoint, or runs a workflow.
         """
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/continue"
-        body = encode_request(messages.ContinueRequest(from_checkpoint=from_checkpoint))
+        body = encode_request(
+            messages.ContinueRequest(from_checkpoint=from_checkpoint, version=version)
+        )
         with needing_durable_tasks("continuing an execution"):
             created = await self._create(path, messages.JobCreated, body, request_id)
         log_warnings(created.warnings)

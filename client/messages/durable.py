@@ -20,6 +20,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.limits import LimitUses
+from timeball.client.messages.options import MAX_TAG
 from timeball.client.messages.streams import StreamAppend, StreamName
 
 MAX_CHECKPOINTS = 10_000
@@ -298,6 +299,8 @@ class ContinueRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
 
     from_checkpoint: CheckpointName | None = None
     """Leave out this checkpoint and all later ones, so that their steps run again."""
+    version: Annotated[str, Meta(min_length=1, max_length=MAX_TAG)] | None = None
+    """For a pinned task, the version of its app that runs the new job. Default: the original's."""
 
 
 class CheckpointView(Answer, frozen=True, kw_only=True):

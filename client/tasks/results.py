@@ -223,11 +223,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         changed: PauseChanged = await invoke(client, method, execution_id, **options)
         return changed.status != "finished"
 
-    async def _continue(self, checkpoint: str | None) -> Self:
+    async def _continue(self, **options: str | None) -> Self:
         client, execution_id = await self._locate()
-        created = await invoke(
-            client, "continue_execution", execution_id, from_checkpoint=checkpoint
-        )
+        created = await invoke(client, "continue_execution", execution_id, **options)
         return self.of(created, vars(self)["read"], client)
 
     async def _locate(self) -> tuple[Any, str]:
@@ -337,12 +335,12 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         """
         return run_sync(self._cancel(force))
 
-    def continue_from(self, checkpoint: str | None = None) -> Self:
+    def continue_from(self, checkpoint: str | None = None, *, version: str | None = None) -> Self:
         """Continue this ended job as a new one, from its end or from a checkpoint that runs again.
 
         Return the handle of the new job; see `Client.continue_execution`.
         """
-        return run_sync(self._continue(checkpoint))
+        return run_sync(self._continue(from_checkpoint=checkpoint, version=version))
 
     def pause(self, *, reason: str = "") -> bool:
         """Hold the job until `resume`. Return False if it has ended or is cancelled.
@@ -429,9 +427,11 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
         """Like `SyncTaskJob.cancel`."""
         return await self._cancel(force)
 
-    async def continue_from(self, checkpoint: str | None = None) -> Self:
+    async def continue_from(
+        self, checkpoint: str | None = None, *, version: str | None = None
+    ) -> Self:
         """Like `SyncTaskJob.continue_from`."""
-        return await self._continue(checkpoint)
+        return await self._continue(from_checkpoint=checkpoint, version=version)
 
     async def pause(self, *, reason: str = "") -> bool:
         """Like `SyncTaskJob.pause`."""

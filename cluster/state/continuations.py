@@ -45,6 +45,7 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
     if execution.state is ExecutionState.SCHEDULED:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive
         execution.table = table
+        store.durable.add_pinned(execution)
         waiters.wait_again(store, execution)
         store.recharge(execution)
     return Continued(ChangeStatus.CHANGED, execution.job.id, execution.nominal_ms)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, QueueDraining, Unavailable
@@ -22,6 +23,7 @@ from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import Pin
 from timeball.cluster.state.schema.operations import ContinueExecution
 from timeball.cluster.state.schema.results import ChangeStatus, Continued
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -73,7 +75,8 @@ async def _propose(call: ApiCall, write: Write[Continued]) -> Continued:
     copy = copy_of(call, job, edited_payload(job, payload_of(ended), messages.RerunRequest()))
     new = JobParser(call).build(copy, "").job
     await services.time_slice.wait_for_turn()
-    table = msgspec.msgpack.encode(await continued_table(call, ended, body.from_checkpoint or ""))
+    record = await continued_table(call, ended, body.from_checkpoint or "")
+    table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
     write.context = "\n".join(call.warnings)
     # Staging a large table in vain would fill the log.
     if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
@@ -83,6 +86,16 @@ async def _propose(call: ApiCall, write: Write[Continued]) -> Continued:
         refusal = WorkflowResult(result.status, subject=result.subject)
         raise refusal_error(services.state, refusal, [job.queue])
     return result
+
+
+def _pin_of(ended: Execution, version: str | None) -> Pin | None:
+    """Another version may not understand the checkpoints, so only the caller can choose one."""
+    app = ended.job.options.pin
+    if version is None:
+        return Pin(ended.version) if ended.version else None
+    if not app:
+        raise conflict_at("version", f"job {ended.job.id} is not pinned: leave out the version")
+    return Pin(f"{app}@{version.removeprefix(f'{app}@')}")
 
 
 async def _find_original(call: ApiCall, from_checkpoint: str) -> Execution:
