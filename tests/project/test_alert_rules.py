@@ -32,6 +32,7 @@ def everywhere(metric, value, labels=""):
 
 MAIL = 'queue="mail"'
 DROPPED = "timeball_archive_dead_letters_dropped_total"
+MISSED = on("a", "timeball_queue_executions_total", f'{MAIL},outcome="deadline_exceeded"')
 VIEW_FAILURES = "timeball_derived_view_failures_total"
 NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
 HEALTHY = {
@@ -56,6 +57,7 @@ HEALTHY = {
     on("a", "timeball_oldest_due_age_seconds", MAIL): 299,
     **everywhere("timeball_paused_queue", 0, MAIL),
     **everywhere("timeball_dead_executions", 0, MAIL),
+    MISSED: 0,
     **everywhere("timeball_parked_timetables", 0),
     **everywhere("timeball_zone_data_info", 1, 'version="2026a"'),
 }
@@ -110,6 +112,7 @@ CASES = [
     at_node("TimeballLogTimeAhead", "timeball_log_time_ahead_seconds", 3, 1),
     Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
+    Case({MISSED: 1}, 0, "TimeballDeadlinesExceeded", MAIL),
     Case({**OLD_BACKLOG, **PAUSED}, 24 * 60, "TimeballQueuePaused", MAIL),
     Case(everywhere("timeball_parked_timetables", 1), 0, "TimeballTimetableParked"),
     Case(

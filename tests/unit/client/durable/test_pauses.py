@@ -99,9 +99,13 @@ async def test_messages_results_and_timers_of_a_pause_arrive_on_resume(cluster):
 
 async def test_run_that_waits_in_its_worker_does_not_go_on_while_paused(cluster):
     async def body(run, _step):
-        busy = asyncio.create_task(asyncio.sleep(3_600))  # keeps it from suspending
-        await run.receive("go")
-        busy.cancel()
+        arrived = asyncio.Event()  # the worker cannot see through it, so it does not suspend
+
+        async def receive():
+            await run.receive("go")
+            arrived.set()
+
+        await asyncio.gather(receive(), arrived.wait())
 
     assert await paused_after(cluster, 5, body, lambda job: job.send_message("go")) == ("", "")
 
