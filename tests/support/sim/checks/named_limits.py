@@ -44,8 +44,8 @@ class _Charge:
     cost: int
     is_certain: bool = True
     """False for a lease that may be a resumption, which pays nothing."""
-    latest_ms: int | None = None
-    """The latest time at which the cluster may count it; None while its start may be reported."""
+    started_ms: int = 0
+    """The start that its worker has reported, from which the cluster counts it instead."""
 
 
 @dataclass
@@ -101,8 +101,8 @@ class NamedLimitsChecker:
         returned = self._follow_unstarted(pairs)
         granted: defaultdict[LimitKey, list[tuple[bool, bool]]] = defaultdict(list)
         excess: list[tuple[LimitKey, _Charge]] = []
-        self._follow_leases(granted)
-        touched = (one for one in applied.touched if isinstance(one, Execution))
+        touched = [one for one in applied.touched if isinstance(one, Execution)]
+        self._follow_leases(touched, granted)
         for execution in dict.fromkeys([*touched, *state.leased.values()]):
             returned += self._follow_acquisitions(execution, granted, excess)
         for key, grants in granted.items():
@@ -172,13 +172,12 @@ class NamedLimitsChecker:
 
     # --- the ledger ----------------------------------------------------------------------------
 
-    def _charge(self, uses: Uses, is_certain: bool, latest_ms: int | None) -> dict:
+    def _charge(self, uses: Uses, is_certain: bool) -> dict[LimitKey, _Charge]:
         charges = {}
         for use in uses:
             key = use.limit, use.key
-            charges[key] = _Charge(self._now_ms, use.cost, is_certain, latest_ms)
-            kept = [x for x in self._ledger[key] if _latest(x) > self._now_ms - _KEPT_MS]
-            self._ledger[key] = [*kept, charges[key]]
+            charges[key] = _Charge(self._now_ms, use.cost, is_certain)
+            self._ledger[key].append(charges[key])
         return charges
 
     def _follow_unstarted(self, pairs: list[tuple[object, object]]) -> list[LimitKey]:
@@ -203,18 +202,22 @@ class NamedLimitsChecker:
                     returned.append(key)
         return returned
 
-    def _follow_leases(self, granted: dict[LimitKey, list[tuple[bool, bool]]]) -> None:
+    def _follow_leases(
+        self, touched: list[Execution], granted: dict[LimitKey, list[tuple[bool, bool]]]
+    ) -> None:
         """Add to `granted` whether each new lease has paid, and whether it takes a place."""
         leased = self.state.leased
         for token in [token for token in self._leases if token not in leased]:
+            starts = (x.started_ms for one in touched for x in one.attempts if x.token == token)
+            started_ms = next(starts, self._now_ms)
             for charge in self._leases.pop(token).charges.values():
-                charge.latest_ms = self._now_ms
+                charge.started_ms = started_ms
         for token, execution in leased.items():
             if token in self._leases:
                 continue
             is_new = token // operations.NUMBERED_PER_ENTRY == self._index
             uses = execution.job.options.limits if is_new else ()
-            charges = self._charge(uses, _is_surely_a_start(execution), None)
+            charges = self._charge(uses, _is_surely_a_start(execution))
             self._leases[token] = _Grant(token, set(charges), charges)
             for key in self._places_of(execution) if is_new else ():
                 granted[key].append((key in charges and charges[key].is_certain, True))
@@ -246,7 +249,7 @@ class NamedLimitsChecker:
                 for use in paid.uses:
                     charge = grant.charges[key := (use.limit, use.key)]
                     more = max(use.cost - charge.cost, 0)
-                    excess.append((key, _Charge(self._now_ms, more, True, self._now_ms)))
+                    excess.append((key, _Charge(self._now_ms, more)))
                     charge.cost = min(charge.cost, use.cost)
                     settled.append(key)
         if known:
@@ -263,7 +266,7 @@ class NamedLimitsChecker:
         steps = {f"$renewal-{digest_of(step + QUOTA)}" for step in execution.table.checkpoints}
         if name in steps or (is_repeat and not is_renewal):
             self._violated(f"limit_twice: job {execution.job.id} pays for {name!r} again")
-        charges = self._charge(paid.uses, True, self._now_ms)
+        charges = self._charge(paid.uses, True)
         places = {key for key in charges if self._allowance(key).max_concurrency}
         return _Grant(paid.token, places & {*paid.places}, charges, with_lease)
 
@@ -297,7 +300,7 @@ class NamedLimitsChecker:
         if has_paid and (rate := allowance.rate_limit) is not None:
             total, is_full = 0, False
             for charge in reversed(self._ledger[key]):
-                if charge.at_ms < self._rate_since_ms.get(key, 0):
+                if charge.at_ms < max(self._rate_since_ms.get(key, 0), now_ms - _KEPT_MS):
                     break
                 total += charge.cost * charge.is_certain
                 most = _most_cost(rate, now_ms - charge.at_ms)
@@ -313,13 +316,11 @@ class NamedLimitsChecker:
         if rate is None or rate.burst or now_ms < self._rate_since_ms.get(key, 0) + _KEPT_MS:
             return
         since_ms = now_ms - rate.per_ms - rate.per_ms // 50
-        most = sum(each.cost for each in self._ledger[key] if _latest(each) >= since_ms)
+        most = sum(
+            each.cost for each in self._ledger[key] if max(each.at_ms, each.started_ms) >= since_ms
+        )
         if (used := self.state.limits.usage(*key, now_ms).used) > most:
             self._violated(f"limit_kept: {key} counts {used} instead of {most} at {self._index}")
-
-
-def _latest(charge: _Charge) -> float:
-    return float("inf") if charge.latest_ms is None else charge.latest_ms
 
 
 def _counts_alike(before: RateLimit | None, after: RateLimit | None) -> bool:
