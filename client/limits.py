@@ -219,7 +219,7 @@ class Limit:
         if not 0 <= float(amount) <= MAX_COST:
             detail = f"the cost for limit {self.name!r} must be 0 to {MAX_COST:,}, got {amount}"
             raise InvalidRequest.at("limits", detail)
-        return max(math.ceil(amount), 1)
+        return max(math.ceil(float(amount)), 1)
 
 
 AnyLimit = Limit | LimitUse | str

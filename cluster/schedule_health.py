@@ -137,6 +137,8 @@ class ScheduleJudge:
             return f": queue {job.queue} has filled its quota or its share of the memory budget"
         if limits := dispatcher.held_back_by(job.queue):
             return f": queue {job.queue} is at its limit {limits[0]}"
+        if dispatcher.limit_waits(run):  # not named: the reader's API key may not have the limit
+            return ": it waits for a named limit"
         if job.options.requires and dispatcher.waiting_claims(job.queue):
             return f": no idle worker has the tags {', '.join(job.options.requires)}"
         return f": the workers of queue {job.queue} are busy"

@@ -155,6 +155,8 @@ class Observer:
         since_ms, limits = self._services.now_ms() - for_ms, queue.held_back_by or []
         if set(limits) - {"max_concurrency"} or (queue.oldest_due_ms or 0) > since_ms:
             return ""
+        if queue.waiting_for_limits >= (queue.ready or 0):
+            return ""
         starts = self._last_start_ms.get(queue.name, {})
         started = {requires for requires, start_ms in starts.items() if start_ms > since_ms}
         stalled = f"has started for {format_duration(for_ms)}"

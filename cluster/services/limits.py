@@ -35,6 +35,7 @@ def limit_view(services: Services, name: str, key: str | None, waiting: int | No
     limits, now_ms = services.state.limits, services.now_ms()
     known = limits.definitions.get(name) or LimitDefinition(name)
     override, allowance, used = known.override, known.allowance, None
+    has_base = key is not None or known.declared is not None
     paused, held_until_ms, running = override.paused, known.held_until_ms, limits.leased_of(name)
     if key is not None:
         usage = limits.usage(name, key, now_ms)
@@ -48,7 +49,7 @@ def limit_view(services: Services, name: str, key: str | None, waiting: int | No
         exists=name in limits.definitions,
         max_concurrency=allowance.max_concurrency or None,
         rate_limit=rate_view(allowance.rate_limit),
-        overridden=overridden_settings(override),
+        overridden=overridden_settings(override) if has_base else (),
         declared_by=known.app or None,
         paused=paused,
         held_until_at=render_optional(held_until_ms if held_until_ms > now_ms else 0),

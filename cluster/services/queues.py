@@ -103,14 +103,16 @@ def rate_view(rate: RateLimit | None) -> messages.RateLimit | None:
 
 def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
     """Return None if nothing waits, or if only the leader knows."""
-    if queue.waiting_for_limits >= max(queue.ready or 0, 1) and queue.state != "paused":
-        return WaitReason(f"Named limits stop {queue.waiting_for_limits:,} due jobs", stuck=False)
     if not queue.ready:
         return None
     if queue.waiting_for_room and queue.state != "paused":
         return WaitReason(describe_shortage(queue), stuck=False)
     if queue.held_back_by:
         return WaitReason(_describe_limit(queue, queue.held_back_by[0]), stuck=False)
+    has_free_worker = queue.waiting_claims and not (queue.waiting_for_worker or queue.declined)
+    if queue.waiting_for_limits >= (1 if has_free_worker else queue.ready):
+        text = f"Named limits stop {queue.waiting_for_limits:,} of its due jobs"
+        return WaitReason(text, stuck=False)
     if queue.oldest_due_ms is None or now_ms - queue.oldest_due_ms < _NOTICEABLE_MS:
         return None
     if queue.waiting_for_worker:

@@ -70,7 +70,7 @@ def create(
     name: str,
     roles: tuple[ApiKeyRole, ...],
     expires: dict[str, Any],
-    **scope: tuple[str, ...],
+    **scope: Any,
 ) -> None:
     """Create an API key and print it once. Only the key goes to standard output."""
     options = scope | expires

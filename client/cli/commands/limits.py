@@ -38,7 +38,7 @@ def list_limits(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 @click.argument("name")
 @_key
 @with_reading_client
-def show(cli: CliContext, /, name: str, key: dict[str, str], **read_options: Any) -> None:
+def show(cli: CliContext, /, name: str, key: dict[str, Any], **read_options: Any) -> None:
     """Show the allowance and the use of a limit, or of one key."""
     cli.run(lambda client: client.limit(name, **key, **read_options), _format_details)
 
@@ -64,7 +64,7 @@ def set_allowance(
     cli: CliContext,
     /,
     name: str,
-    key: dict[str, str],
+    key: dict[str, Any],
     max_concurrency: int | None,
     rate: dict[str, Any],
 ) -> None:
@@ -84,7 +84,7 @@ def _add_change(verb: str, text: str) -> None:
     @click.argument("name")
     @_key
     @with_client
-    def change(cli: CliContext, /, name: str, key: dict[str, str]) -> None:
+    def change(cli: CliContext, /, name: str, key: dict[str, Any]) -> None:
         cli.run(lambda client: getattr(client, f"{verb}_limit")(name, **key), _format_details)
 
 
@@ -102,7 +102,7 @@ def _parse_until(text: str) -> int | datetime:
 @click.argument("until", type=Parsed("duration|time", _parse_until))
 @_key
 @with_client
-def hold(cli: CliContext, /, name: str, until: int | datetime, key: dict[str, str]) -> None:
+def hold(cli: CliContext, /, name: str, until: int | datetime, key: dict[str, Any]) -> None:
     """Start nothing that uses a limit or a key for a duration such as 10m, or until a timestamp."""
     cli.run(lambda client: client.hold_limit(name, until, **key), _format_details)
 

@@ -171,8 +171,8 @@ def declare(
             request = await periodic.resolve(client)
             request = replace(request, force=True, prune=prune, dry_run=dry_run)
             own = (*(request.queues or ()), *queues)
-            results = await client.declare_schedules(replace(request, queues=own))
-        return results + await send_limits(client)
+            limits = await send_limits(client)  # first, because a job's cost must fit its limit
+            return await client.declare_schedules(replace(request, queues=own)) + limits
 
     async def send_limits(client: Client) -> list[DeclarationResult]:
         request = queue_declarations(application.tasks, application.modules, only_used=False)

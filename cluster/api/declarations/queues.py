@@ -125,7 +125,7 @@ async def _declare_limit(
     if not call.may_use_limit(name):
         return DeclarationResult(subject, "refused", detail="this API key was not given it")
     state, holds = services.state, services.declaration_holds
-    rate = declared.rate_limit and stored_rate(declared.rate_limit, state.level)
+    rate = None if declared.rate_limit is None else stored_rate(declared.rate_limit, state.level)
     allowance = Allowance(declared.max_concurrency or 0, rate)
     known = state.limits.definitions.get(name) or LimitDefinition(name)
     if allowance == known.declared:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound, Overloaded, TimeballError
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    PermissionDenied,
+    TimeballError,
+)
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.jobs import render_created
@@ -34,7 +41,7 @@ endpoints = Endpoints("outbox")
 
 _ParsedChange = tuple[NamedChange, operations.NewJob | None]
 
-_ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded)
+_ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded, PermissionDenied)
 _ROWS_FULL = (
     "the cluster has reached its limit of outbox rows that no relay has released: release the keys"
     " of sent rows, or raise `idempotency_keys_held`"
@@ -134,8 +141,6 @@ def _require_scope(call: ApiCall, rows: list[messages.OutboxRow]) -> None:
             ):
                 if job is not None:
                     call.scope.require(job.queue, f"rows[{place}].")
-                for use in getattr(job, "limits", ()):
-                    call.require_limit(use.name, f"rows[{place}].limits")
 
 
 async def _parse(

@@ -83,7 +83,7 @@ async def test_each_key_has_its_allowance_and_the_views_say_who_waits(cluster):
     (wait,) = next(view.waiting_for_limits for view in views if view.state == "active")
     assert wait.text == f"Key 'a' of limit 'tenant' is at its rate limit until {wait.until_at}"
     queue = await api.queue("default")
-    assert (queue.waiting_for_limits, queue.wait_reason.text) == (4, "Named limits stop 4 due jobs")
+    assert queue.wait_reason.text == "Named limits stop 4 of its due jobs"
 
 
 async def test_cost_that_can_never_fit_is_refused_unless_its_key_allows_more(cluster):

@@ -93,6 +93,7 @@ async def test_api_key_can_read_its_own_roles_and_queues():
         "key_name": "team",
         "roles": ["read", "work"],
         "queues": ["billing-*", "mail"],
+        "limits": [],
     }
 
 

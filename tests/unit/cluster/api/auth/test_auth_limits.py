@@ -194,3 +194,11 @@ async def test_metrics_of_limits_have_bounded_labels(monkeypatch):
     }
     findings = (await nodes.admin("GET", "/v1/attention"))["findings"]
     assert "Limit missing-1 is not declared" in [each["title"] for each in findings]
+
+
+@virtual
+async def test_outbox_row_with_another_limit_does_not_fail_the_rows_beside_it():
+    nodes, key = await start()
+    rows = [{"key": name[0] * 32, "job": job_with(name)} for name in (SECRET, "own-1")]
+    reply = await nodes.ask(key, "POST", "/v1/outbox/send", {"rows": rows, "seen_index": 0})
+    assert [each["status"] for each in reply.body["results"]] == ["refused", "accepted"]
