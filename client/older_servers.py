@@ -95,6 +95,13 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
         raise
 
 
+def explain_unknown_limits(error: TimeballError) -> None:
+    """Replace the error for a job's or an API key's `limits`, which would look like a mistake."""
+    if any(x.field.endswith("limits") and x.detail == "unknown field" for x in error.errors):
+        detail = "this cluster is too old for named limits: upgrade it"
+        raise InvalidRequest(detail, errors=error.errors) from error
+
+
 class NewerField:
     """A request field that older servers reject. After a rejection it is omitted for a while."""
 
