@@ -39,7 +39,7 @@ from timeball.client.tasks import Envelope, Task
 from timeball.client.times import duration_ms, normalized
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
-_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "ENQUEUE_ON_COMMIT")
+_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "WAIT_FOR_WORKER_MS", "ENQUEUE_ON_COMMIT")
 
 _RESULT_TAG = "django:"
 """With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
@@ -219,10 +219,11 @@ class TimeballBackend(backends.BaseTaskBackend):
                 getattr(self, attribute)
             except ImproperlyConfigured as error:
                 yield checks.Error(str(error), id="timeball.E002")
-        try:
-            duration_ms(self.options.get("TIMEOUT_MS") or 0, "TIMEOUT_MS")
-        except (TypeError, ValueError, InvalidRequest) as error:
-            yield checks.Error(f"{where}: {error}", id="timeball.E002")
+        for name in ("TIMEOUT_MS", "WAIT_FOR_WORKER_MS"):
+            try:
+                duration_ms(self.options.get(name) or 0, name)
+            except (TypeError, ValueError, InvalidRequest) as error:
+                yield checks.Error(f"{where}: {error}", id="timeball.E002")
         if not isinstance(self.options.get("ENQUEUE_ON_COMMIT", False), bool):
             yield checks.Error(
                 f"{where}: ENQUEUE_ON_COMMIT must be True or False", id="timeball.E002"

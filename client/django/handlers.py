@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from datetime import timedelta
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -33,6 +34,7 @@ from timeball.client.handlers.outcomes import (
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView, Retry
 from timeball.client.tasks import Task
 from timeball.client.tasks.fit import Fit
+from timeball.client.times import duration_ms
 
 
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
@@ -80,8 +82,14 @@ class _DjangoFit(Fit):
     """Checks the arguments within a job's `DjangoCall`, which may be positional."""
 
     def __init__(self, task: DjangoTask) -> None:
+        given = task.get_backend().options.get("WAIT_FOR_WORKER_MS")
+        wait = (
+            None
+            if given is None
+            else timedelta(milliseconds=duration_ms(given, "WAIT_FOR_WORKER_MS"))
+        )
         # A decorator may supply or consume arguments, so its own signature decides.
-        super().__init__(task.module_path, inspect.signature(task.func, follow_wrapped=False), None)
+        super().__init__(task.module_path, inspect.signature(task.func, follow_wrapped=False), wait)
         self._context = [None] if task.takes_context else []
 
     def misfit(self, args: dict[str, Any]) -> str:

@@ -25,6 +25,7 @@ from mutants.api import (
 from mutants.dispatch import (
     backup_rules,
     catchup_rules,
+    deploy_rules,
     dispatch_rules,
     durable_rules,
     named_limit_rules,
@@ -106,6 +107,7 @@ MUTANTS = (
     *declaration_rules.RULES,
     *key_rules.RULES,
     *debounce_rules.RULES,
+    *deploy_rules.RULES,
     *deadline_and_pause_rules.RULES,
     *durable_rules.RULES,
     *lifecycle_rules.RULES,

@@ -141,6 +141,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("paused since", view.paused and view.paused.since_at),
         ("pause reason", view.paused and view.paused.reason),
+        ("pinned to", view.pinned_to),
         ("called by", view.parent_id),
         ("cleans up until", view.cleanup_until_at),
         ("progress", running_progress(view)),

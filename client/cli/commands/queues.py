@@ -135,7 +135,8 @@ def set_limits(
 
 
 def _unserved(view: QueueDetails) -> list[str]:
-    return [f"task {task} ({count})" for task, count in (view.waiting_for_worker or {}).items()]
+    tasks = {f"task {task}": count for task, count in (view.waiting_for_worker or {}).items()}
+    return [f"{what} ({count})" for what, count in {**tasks, **view.declined}.items()]
 
 
 def _format_details(view: QueueDetails) -> str:

@@ -67,6 +67,7 @@ def describe_job_options(view: JobView) -> list[tuple[str, object]]:
         ("concurrency key", view.concurrency_key),
         ("limits", list(map(_format_limit, view.limits))),
         *(("held back", wait.text) for wait in view.waiting_for_limits),
+        ("pinned by app", view.pin or None),
         ("requires", list(view.requires)),
         ("tags", list(view.tags)),
         ("expires at", view.expires_at),

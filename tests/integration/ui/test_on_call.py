@@ -296,6 +296,24 @@ async def test_a_workers_running_jobs_show_their_arguments_and_ids(admin, client
         release.set()
 
 
+async def test_a_version_is_drained_and_its_stuck_runs_are_moved(admin, client):
+    job = await client.create(queue="pinned", pin="shop")
+    await client.claim(worker="old", queue="pinned", tags=["version:shop@1"], wait_ms=20_000)
+    await client.remove_worker("old")
+    await admin.go("workers")
+    await admin.shows("1 stuck")
+    await admin.click("Drain version shop@1")
+    await admin.shows("Version shop@1 gets only its pinned runs.")
+    await admin.click("Move runs version shop@1")
+    await admin.page.get_by_label("To version").fill("shop@2")
+    await admin.click("Move")
+    await admin.shows("Moved 1 to shop@2.")
+    assert await admin.serious_findings() == []
+    await admin.go(f"executions/{job.execution_id}")
+    await admin.click("Move to version")
+    await admin.shows("Move this run and its children from shop@2?")
+
+
 async def test_a_key_without_the_admin_role_has_no_bulk_actions(open_tab, cluster, client):
     await client.create_many([job("team", "build")])
     key = await client.create_api_key("developer", ["read", "submit"])

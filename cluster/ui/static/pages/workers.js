@@ -12,6 +12,7 @@ import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
 import { canOnCluster } from "../lib/session.js";
 import { now, toMs } from "../lib/time.js";
+import { Versions } from "./versions.js";
 
 const SHOWN_EXECUTIONS = 4;
 
@@ -21,6 +22,7 @@ export function WorkersPage({ query: { cursor } }) {
   const polled = usePoll(() => get("v1/workers", { limit: 100, cursor }), [cursor]);
   return html`
     <${PageHeader} title="Workers" />
+    <${Versions} />
     <div class="card">${loaded(polled, (list) => [workerTable(list.workers), pager(list.cursor)])}</div>`;
 }
 
@@ -35,8 +37,8 @@ function workerTable(workers) {
   return table("Workers", workers, (worker) => worker.name, [
     {
       title: "Worker",
-      cell: ({ name, host, version }) =>
-        html`<a href=${href("executions", "", { worker: name })}>${name}</a><small>${[host, version].filter(Boolean).join(" · ")}</small>`,
+      cell: ({ name, host, version, app_versions = [] }) =>
+        html`<a href=${href("executions", "", { worker: name })}>${name}</a><small>${[...app_versions, host, version].filter(Boolean).join(" · ")}</small>`,
     },
     {
       title: "State",

@@ -25,12 +25,23 @@ QUEUE = {
     **{"name": "q", "state": "active", "oldest_due_ms": 1, "waiting_claims": 1},
     "waiting_for_worker": {"send": 2},
 }
+DRAINING = {"name": "shop@1", "draining": True}
+VERSION = {**DRAINING, "runs": 3, "queues": {"a": 1, "b": 2}, "stuck": {"b": 2}}
+VERSION |= {"workers": ["w"], "examples": []}
 DETAILS = {"name": "w", "instruction": "quiet", "instructed_at": None, "applied_index": 1}
 
 
 @pytest.mark.parametrize(
     ("words", "path", "body", "expected"),
     [
+        (
+            "versions list",
+            "/v1/versions",
+            {"versions": [VERSION]},
+            "shop@1 draining, 2 stuck 3 a, b w",
+        ),
+        ("versions drain shop@1", "/v1/versions/shop%401/drain", DRAINING, "state draining"),
+        ("versions move shop@1 --to shop@2", "/v1/versions/move", {"moved": 3}, "moved 3"),
         (
             "workers list",
             "/v1/workers",

@@ -184,6 +184,16 @@ class InTransaction(TestCase):
                     result.refresh()
                     assert (result.return_value, result.errors) == ([before, before + 1], [])
 
+    def test_django_task_with_unknown_arguments_waits_for_other_code(self):
+        with SyncVirtualCluster(tasks=[count_later], patience_s=100) as cluster:
+            results = [count_later.enqueue(1), count_later.enqueue(new="argument")]
+            for minutes, status in ((59, "READY"), (2, "FAILED")):
+                cluster.advance(minutes=minutes)
+                for result in results:
+                    result.refresh()
+                    assert result.status == status
+            assert [each.errors[0].exception_class for each in results] == [TypeError] * 2
+
     def test_a_stopping_worker_does_not_hand_over_a_run_inside_a_transaction(self):
         stopping = "timeball.client.worker.session.Session._is_handing_over"
         with (

@@ -9,6 +9,7 @@ import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
+import { moveDialog } from "../versions.js";
 
 /** @type {Record<Exclude<Api.Replayed["status"], "replayed">, string>} */
 const NOT_REPLAYED = {
@@ -29,6 +30,7 @@ export function executionControls(execution, job) {
   }
   if (!finished_at) {
     const possible = can("submit") && job && !execution.cancel_requested;
+    const version = execution.pinned_to;
     const waits = execution.waiting_for ?? [];
     const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
     return [
@@ -36,6 +38,9 @@ export function executionControls(execution, job) {
       waits.some(({ kind, limits }) => (kind === "sleep" && !limits) || kind === "snooze") &&
         endSleepButton(id),
       possible && pauseButton(execution),
+      can("admin") &&
+        version &&
+        dialogButton("Move to version", "", () => moveDialog(version, { execution_id: id })),
       possible &&
         dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
       can("submit") &&

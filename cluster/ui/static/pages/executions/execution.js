@@ -113,6 +113,7 @@ function summary(execution, job) {
     ["Partition key", job?.partition_key],
     ["Concurrency key", job?.concurrency_key],
     ["Limits", limitLinks(job?.limits)],
+    ["Pinned to", execution.pinned_to],
     ["Requires", tags(job?.requires)],
     ["Tags", tags(job?.tags)],
   ]);

@@ -49,6 +49,7 @@ function optionsOf(job) {
     deadline_ms,
     cleanup_timeout_ms,
     hold_key,
+    pin: job.pin,
     limits,
     retry,
   };

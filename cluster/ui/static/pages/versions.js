@@ -1,0 +1,74 @@
+/** The versions of apps: what each still holds, draining it, and moving its runs to another. */
+
+import { actionButton, dialogButton, formDialog } from "../components/actions.js";
+import { field } from "../components/forms.js";
+import { Card } from "../components/layout.js";
+import { table } from "../components/table.js";
+import { badge, tags } from "../components/values.js";
+import { get, path, send } from "../lib/api.js";
+import { count } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { usePoll } from "../lib/polling.js";
+import { href } from "../lib/router.js";
+import { can, canOnCluster } from "../lib/session.js";
+
+/** Shows nothing unless an app has a version. */
+export function Versions() {
+  /** @type {import("../lib/polling.js").Polled<Api.VersionList>} */
+  const { data } = usePoll(() => get("v1/versions"), []);
+  if (!data?.versions.length) return null;
+  return html`<${Card} title="Versions">
+    ${table("Versions", data.versions, (version) => version.name, [
+      { title: "Version", cell: (version) => version.name },
+      { title: "State", cell: state },
+      { title: "Pinned runs", kind: "number roomy", cell: (version) => count(version.runs) },
+      { title: "Such as", kind: "optional", cell: example },
+      { title: "Workers", kind: "fill below", cell: (version) => tags(version.workers) ?? "None" },
+      can("admin") && { title: "Actions", kind: "actions", cell: controls },
+    ])}
+  <//>`;
+}
+
+/** @param {Api.VersionView} version */
+function state({ draining, runs, stuck }) {
+  const waiting = Object.values(stuck).reduce((sum, each) => sum + each, 0);
+  const drained = runs ? "draining" : "drained";
+  return [badge(draining ? drained : "active"), waiting > 0 && badge(`${waiting} stuck`, "bad")];
+}
+
+/** @param {Api.VersionView} version */
+function example({ examples: [id] }) {
+  return id && html`<a href=${href("executions", id)}>${id}</a>`;
+}
+
+/** @param {Api.VersionView} version */
+function controls({ name, draining, runs }) {
+  const subject = `version ${name}`;
+  async function toggle() {
+    await send("POST", path`v1/versions/${name}/${draining ? "resume" : "drain"}`);
+    return `Version ${name} gets ${draining ? "any job" : "only its pinned runs"}.`;
+  }
+  return [
+    canOnCluster("admin") && actionButton(draining ? "Resume" : "Drain", subject, toggle),
+    runs > 0 && dialogButton("Move runs", subject, () => moveDialog(name, { version: name })),
+  ];
+}
+
+/**
+ * @param {string} from
+ * @param {{version: string} | {execution_id: string}} runs
+ */
+export function moveDialog(from, runs) {
+  /** @param {Record<string, string>} values */
+  async function submit({ to }) {
+    /** @type {Api.RunsMoved} */
+    const { moved, warnings = [] } = await send("POST", "v1/versions/move", { ...runs, to });
+    return [`Moved ${count(moved)} to ${to}.`, ...warnings].join(" ");
+  }
+  const what = "version" in runs ? "all runs" : "this run and its children";
+  return formDialog(
+    { title: `Move ${what} from ${from}?`, confirm: "Move", danger: true, submit },
+    html`<p>They continue with the other version's code, which must be able to replay their checkpoints.</p>
+      ${field("To version", "to", `${from.split("@")[0]}@`, { required: true })}`,
+  );
+}
