@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.claims.lanes import Needs
 from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, WorkerRegistry
-from timeball.cluster.state.apply.durable.pins import is_pinned_by_lease
+from timeball.cluster.state.apply.durable.pins import is_tentative
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -81,7 +81,7 @@ class Declines:
 
     def add(self, execution: Execution, code: str, message: str, until_ms: int) -> bool:
         """Record the decline of a leased execution. Return False if it must not wait."""
-        needs = needs_of(execution, "" if is_pinned_by_lease(execution) else execution.version)
+        needs = needs_of(execution, "" if is_tentative(execution) else execution.version)
         queue, known = execution.job.queue, self.waits.get(execution)
         codes = frozenset({code} if known is None else {code, *known.cause.codes})
         cause = _Cause(queue, needs, codes, message)

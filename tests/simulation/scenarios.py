@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from support.sim import limit_uses, run, store
 from support.sim.clients import (
+    deploys,
     durable,
     enqueuers,
     members,
@@ -210,6 +211,12 @@ UNANSWERED = Scenario(
     patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (1_000,))],
     shared_enqueues=True,
 )
+ENDS_AT_A_VIOLATION = (
+    run.Simulation,
+    "_is_over",
+    lambda self: self.done or bool(self._consensus_checker.violations),
+)
+DEPLOYS = Scenario(8, patches=[(deploys, "MEAN_PAUSE_S", 0.5), ENDS_AT_A_VIOLATION], deploys=True)
 STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
 STORE = Scenario(
     3,
@@ -291,6 +298,10 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "outbox-stale-send-is-accepted": (OUTBOX, {"outbox_twice"}),
     "shared-request-is-repeated-under-a-new-id": (ENQUEUES, {"enqueue_twice"}),
     "job-sent-alone-gets-a-new-time-limit": (UNANSWERED, {"deadline"}),
+    "misfit-is-not-declined": (DEPLOYS, {"declined_fails"}),
+    "declined-job-returns-to-its-code": (DEPLOYS, {"declined_spins"}),
+    "child-has-no-version": (DEPLOYS, {"pinned"}),
+    "ended-run-is-still-counted": (DEPLOYS, {"pinned_count"}),
     "store-call-outlasts-its-deadline": (STALLING_STORE, {"deadline"}),
     "search-for-references-skips-the-state": (STORE, {"store_missing"}),
     "sweep-writes-no-notes": (FORGOTTEN_STORE, {"store_left"}),

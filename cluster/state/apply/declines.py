@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply.durable import pins
 from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.definitions import AttemptError
@@ -35,6 +36,7 @@ def _decline(store: Store, item: Failure) -> ItemResult:
         message = item.message[: limits.MAX_ERROR_MESSAGE_CHARS]
         execution.latest.error = AttemptError(_DECLINED, message)
         due_ms = declined_since_ms(execution) or store.log_time_ms
+        pins.undo(store, execution, is_declined=True)
         leases.release_unstarted(store, execution, due_ms)
     return verdict
 

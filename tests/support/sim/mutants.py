@@ -10,7 +10,7 @@ import importlib
 from pathlib import Path
 from typing import Any
 
-from mutants.dispatch import task_rules, timetable_rules
+from mutants.dispatch import deploy_rules, task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import change_rules, flow_rules
 from mutants.state import (
@@ -44,6 +44,10 @@ _OTHERS = (
     "holder-blocks-its-children",
     "progress-renews-nothing",
     "last-progress-is-dropped",
+    "misfit-is-not-declined",
+    "declined-job-returns-to-its-code",
+    "child-has-no-version",
+    "ended-run-is-still-counted",
 )
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
@@ -56,6 +60,7 @@ BY_NAME: dict[str, Mutant] = {
         *lifecycle_rules.RULES,
         *outbox_rules.RULES,
         *task_rules.RULES,
+        *deploy_rules.RULES,
         *workflow_rules.RULES,
     )
     if mutant in timetable_rules.RULES or mutant.name in _OTHERS

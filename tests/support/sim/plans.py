@@ -34,6 +34,7 @@ FEATURES = {
     "notifications": 1,
     "shared_enqueues": 1,
     "store": 1,
+    "deploys": 2,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -43,6 +44,7 @@ _WORK = 350_000
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
+_BROKEN_BY_LEAP |= {"deploys"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -87,6 +89,8 @@ class Plan(msgspec.Struct, frozen=True):
     shared_enqueues: bool = False
     store: bool = False
     """Whether real workers use an object store, and clean it up."""
+    deploys: bool = False
+    """Whether real workers of several versions decline jobs, and run pinned ones."""
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -156,6 +160,7 @@ def plan(
         outbox="outbox" in on,
         shared_enqueues="shared_enqueues" in on,
         store="store" in on,
+        deploys="deploys" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

@@ -29,6 +29,7 @@ from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.debounce import Debouncer
+from support.sim.clients.deploys import DeployWorkload
 from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.enqueuers import Enqueuers
 from support.sim.clients.members import MembersOperator
@@ -161,6 +162,7 @@ class Simulation:
         self.durable = DurableWorkload(self._around, plan)
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
+        self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -261,6 +263,8 @@ class Simulation:
             self._submitters += self.tasks.start()
         if plan.store:
             self._submitters += self.stored.start()
+        if plan.deploys:
+            self._submitters += self.deploys.start()
         if plan.notifications:
             self._submitters.append(Subscriber(*self._parts("subscriber")))
         if plan.searches:

@@ -33,17 +33,21 @@ def begin(store: Store, execution: Execution, offered: Iterable[str]) -> None:
             _set(store, execution, Pin(tag.removeprefix(VERSION_TAG), execution.token))
 
 
-def is_pinned_by_lease(execution: Execution) -> bool:
-    """Return whether the latest lease has pinned an execution, and has stored no checkpoint."""
+def is_tentative(execution: Execution) -> bool:
+    """Return whether a lease has chosen the version, and that version has stored no checkpoint."""
     table = execution.table
     if table is None or table.pin is None:
         return False
-    return table.pin.token == execution.token != 0 and not table.checkpoints
+    return table.pin.token != 0 and not table.checkpoints
 
 
-def undo(store: Store, execution: Execution) -> None:
-    """Let any version begin an execution whose worker returns it without having started it."""
-    if is_pinned_by_lease(execution):
+def undo(store: Store, execution: Execution, is_declined: bool = False) -> None:
+    """Let any version begin an execution whose worker returns it without having started it.
+
+    An earlier lease may have run it, even without a report, unless the version declines it.
+    """
+    pin = None if execution.table is None else execution.table.pin
+    if pin and is_tentative(execution) and (is_declined or pin.token == execution.token):
         _set(store, execution, None)
 
 

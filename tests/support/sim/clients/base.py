@@ -53,6 +53,7 @@ RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
 STORED = "stored"
+DEPLOYED = "deployed"
 LIMITED = "limited"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
@@ -64,6 +65,7 @@ SEPARATE = (
     *SHARED_QUEUES,
     DURABLE,
     STORED,
+    DEPLOYED,
     LIMITED,
     NOTIFIED,
     *STEP_QUEUES,

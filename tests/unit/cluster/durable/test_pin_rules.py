@@ -50,6 +50,13 @@ def test_only_the_lease_that_pinned_a_run_unpins_it():
     assert run.version == "shop@1"
 
 
+def test_decline_frees_a_run_that_an_earlier_lease_has_pinned():
+    driver, run = pinned_run()
+    assert claim(driver, run, "shop@1")
+    driver.apply(Decline(report(run)))
+    assert claim(driver, run, "shop@2")
+
+
 def test_versions_and_their_runs_survive_a_snapshot():
     driver, run = pinned_run()
     driver.apply(DrainVersion("shop@1", True))

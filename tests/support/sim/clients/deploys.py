@@ -1,0 +1,220 @@
+"""Real workers of three versions of one app, which are replaced by other versions at random.
+
+Version 1 lacks an argument that version 3 requires. Clients of all versions submit pinned runs with
+children, and an operator drains, resumes and moves versions. Once the faults have ended, each
+version has a worker, and every job must end without having failed for its arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from support.sim.clients.base import DEPLOYED, Environment
+from support.sim.clients.real_client import real_client, urls_of
+from support.sim.clients.task_programs import SUSPENDING_MS
+from support.sim.clients.tasks import WorkerHost
+from support.sim.loop import Process
+from support.sim.node import Place
+from timeball.client import App, Retry, current_execution
+from timeball.client.errors import (
+    Conflict,
+    NotCaughtUp,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    StorageFull,
+    Unavailable,
+)
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+
+VERSIONS = ("1", "2", "3")
+MEAN_PAUSE_S = 1.0
+"""Between two submits."""
+MOVES = 0.3
+"""The share of the operator's actions that move runs."""
+END_S = 60.0
+"""Once faults have ended, the jobs must end within this time."""
+_TEMPORARY = (NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable)
+
+
+def make_app(version: str, workload: DeployWorkload) -> App:
+    retry = Retry(max_attempts=100, backoff="fixed", initial_ms=300)
+    app = App("deployed", queue=DEPLOYED, version=version, retry=retry)
+
+    async def work(number: int, sleep_ms: int) -> None:
+        run = current_execution()
+        workload.ran(number, await run.checkpoint("begin", _same, version), version)
+        await run.sleep("sleep", sleep_ms)
+        await run.call("child", child.step(number, version))
+
+    async def without_note(number: int, sleep_ms: int) -> None:
+        await work(number, sleep_ms)
+
+    async def with_any_note(number: int, sleep_ms: int, note: str = "") -> None:
+        await work(number, sleep_ms)
+
+    async def with_note(number: int, sleep_ms: int, note: str) -> None:
+        await work(number, sleep_ms)
+
+    function = {"1": without_note, "2": with_any_note, "3": with_note}[version]
+    app.task(name="order", pinned=True)(function)
+
+    @app.task(name="child")
+    async def child(number: int, called_by: str) -> None:
+        workload.ran(number, called_by, version)
+
+    return app
+
+
+async def _same(value: str) -> str:
+    return value
+
+
+class DeployWorkload:
+    """The versions of one simulation, their workers, a client and an operator."""
+
+    name = "deploys"
+
+    def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
+        self.around, self.world, self.checker = around, None, self
+        self.counts = around.history.counts
+        self.rng = random.Random(f"{seed}/deploys")
+        self.ended = asyncio.Event()
+        self.urls = urls_of(places)
+        self.apps = {version: make_app(version, self) for version in VERSIONS}
+        self.app = self.apps["1"]
+        self.version_of: dict[str, str] = {}
+        """By the name of the worker."""
+        self._state, self._index = StateMachine(), 0
+        self._unfinished: set[int] = set()
+        self._submitted: list[tuple[int, str]] = []
+        self._moved: set[int] = set()
+        self._moves_all = False
+        self._declines: defaultdict[int, dict[int, str]] = defaultdict(dict)
+        """By job, the version that declined each token."""
+        self._terms: set[int] = set()
+
+    def start(self) -> list[DeployWorkload | WorkerHost]:
+        """Return the clients that must end before the final checks."""
+        self._process = Process(self.around.loop, self.name)
+        self._client = real_client(self.around, self.urls, self.name, self._process, self.rng)
+        self._process.start(self._run())
+        return [self, *(_Host(self, f"deploy-worker{n}") for n in range(2))]
+
+    # --- checks ----------------------------------------------------------------------------------
+
+    def ran(self, number: int, began_on: str, version: str) -> None:
+        """A run or its child executes on `version`."""
+        self.counts["pinned runs"] += 1
+        pinned_to = current_execution().delivery.durable
+        if pinned_to is None or pinned_to.pinned_to != f"deployed@{version}":
+            self.around.violated(f"pinned: run {number} is on {version}, which it is not pinned to")
+        elif began_on != version and not (self._moves_all or number in self._moved):
+            self.around.violated(f"pinned: run {number} began on {began_on}, and is on {version}")
+
+    def applied(self, index: int, term: int, state: StateMachine, applied: ApplyResult) -> None:
+        """Check an entry when the first node applies it."""
+        if index <= self._index:
+            return
+        self._index, self._state = index, state
+        self._terms.add(term)
+        for one in applied.touched:
+            if isinstance(one, Execution) and one.job.queue == DEPLOYED:
+                self._follow(one)
+
+    def _follow(self, execution: Execution) -> None:
+        job, violated = execution.job.id, self.around.violated
+        has_ended = execution.state in TERMINAL
+        (self._unfinished.discard if has_ended else self._unfinished.add)(job)
+        listed = self._state.durable.pinned.get(execution.version, {}).get(DEPLOYED, ())
+        if execution.version and (execution in listed) == has_ended:
+            violated(f"pinned_count: {execution.version} counts job {job} wrongly")
+        attempt = execution.latest if execution.token else None
+        if attempt and attempt.error and attempt.error.error_type == "InvalidArguments":
+            if attempt.outcome is not Outcome.RELEASED:
+                violated(f"declined_fails: job {job} has failed: {attempt.error.message}")
+            declines = self._declines[job]
+            self.counts["declines"] += attempt.token not in declines
+            declines[attempt.token] = self.version_of[attempt.worker]
+            # A new leader may be the one that commits a decline, and a move forgets them.
+            most = 2 * len(self._terms) + 10 * (self._moves_all or bool(self._moved))
+            if max(Counter(declines.values()).values()) > most:
+                violated(f"declined_spins: job {job} returns to a version that has declined it")
+        if has_ended and execution.state is not ExecutionState.SUCCEEDED:
+            violated(f"deploy_result: job {job} is {execution.state.name}")
+
+    # --- the client and the operator -------------------------------------------------------------
+
+    async def _run(self) -> None:
+        around = self.around
+        while not around.honest and self._state.level < SUPPORTED_LEVEL:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        number = 0
+        while around.true_ms() < around.ends_ms:
+            with contextlib.suppress(*_TEMPORARY, Conflict, NotFound):
+                await self._submit(number := number + 1)
+                if self.rng.random() < 0.3:
+                    await self._operate()
+            await asyncio.sleep(min(self.rng.expovariate(1 / MEAN_PAUSE_S), 2 * MEAN_PAUSE_S))
+        if number:
+            await self._finish()
+        self.ended.set()
+
+    async def _submit(self, number: int) -> None:
+        version, sleep_ms = self.rng.choice(VERSIONS), self.rng.choice([1, SUSPENDING_MS])
+        note = {} if version == "1" else {"note": "new"}
+        order = self.apps[version].tasks["order"].with_options(limits=self.around.limit_uses())
+        job = await order.submit(self._client, number, sleep_ms, **note)
+        self._submitted.append((number, job.execution_id))
+
+    async def _operate(self) -> None:
+        """Runs move only to version 2, which understands all of them."""
+        rng, client = self.rng, self._client
+        version = f"deployed@{rng.choice(VERSIONS)}"
+        if rng.random() >= MOVES:
+            await rng.choice([client.drain_version, client.resume_version])(version)
+            return
+        if rng.random() < 0.2:
+            self._moves_all, selection = True, {"version": version}
+        else:
+            number, execution_id = rng.choice(self._submitted[-4:])
+            self._moved.add(number)
+            selection = {"execution_id": execution_id}
+        self.counts["runs moved"] += (await client.move_runs(to="deployed@2", **selection)).moved
+
+    async def _finish(self) -> None:
+        around = self.around
+        while not around.honest:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        for version in VERSIONS:
+            _Host(self, f"last-worker{version}", version)
+        ends_s = around.loop.time() + END_S
+        while around.loop.time() < ends_s:
+            with contextlib.suppress(*_TEMPORARY, Conflict):
+                for version in list(self._state.draining_versions):
+                    await self._client.resume_version(version)
+            await asyncio.sleep(0.5)
+            if not (self._unfinished or self._state.draining_versions):
+                return
+        around.violated(f"deploy_stuck: jobs {sorted(self._unfinished)[:5]} do not end")
+
+
+class _Host(WorkerHost):
+    """Starts each worker with `version`, or with a random one."""
+
+    def __init__(self, workload: DeployWorkload, name: str, version: str = "") -> None:
+        self._version = version
+        super().__init__(workload, name)
+
+    def _start(self) -> None:
+        workload, version = self._workload, self._version or self._rng.choice(VERSIONS)
+        workload.app = workload.apps[version]
+        super()._start()
+        workload.version_of[self._worker.name] = version
