@@ -52,6 +52,8 @@ class Patches:
         for fact in limits.delivered:
             if fact.name.startswith(PATCH):
                 self._note(*fact.value)
+        self._reasons: dict[str, str] = {}
+        """By a stored call that was still to be made, a patch that was False because of it."""
         self._names = Names()
         self._passes: dict[str, tuple[object, int, bool]] = {}
         """By name: the line that has asked first, how often it has, and its latest answer."""
@@ -84,11 +86,23 @@ class Patches:
         if not is_new and number > self._old.get(name, 0):
             is_new = not (self._has_thread_passed() if is_thread else self._has_passed())
             if not is_new:  # one fact serves all the passes that a replay finds
+                self._reasons |= {call: name for _, call in (self._unmade or [])[-1:]}
                 self._table.unqueue(_fact_of(name, self._old.get(name, 0)))
             self._note(name, number, is_new)
             self._table.add_value_fact(_fact_of(name, number), [name, number, is_new])
         self._passes[name] = line, number, is_new
         return is_new
+
+    def warn_of_unreached(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        for call, name in list(self._reasons.items()):
+            if call not in self._limits.made:
+                self._context.warn(
+                    f"patched({name!r}) was False because an earlier run had made the call "
+                    f"{call!r}, which this replay has not made. If that call came before the "
+                    "patch, the answer may be wrong: keep making it, and get a loop's items from a "
+                    "checkpoint"
+                )
 
     def _note(self, name: str, number: int, is_new: bool) -> None:
         if is_new:

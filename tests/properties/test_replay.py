@@ -13,6 +13,7 @@ run has shown to be possible:
 
 A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
+A third of the worlds call `patched` before each step, and another third from their second run on.
 Half of the programs write to a stream, which must end with each item of the plain run once.
 
 Hundreds of executions run at once in one cluster, so that its requests are large batches.
@@ -25,6 +26,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import math
 import os
 import random
 import re
@@ -104,6 +106,13 @@ class InterruptedWorld(World):
         self._is_stopping = False
         self._pausing: asyncio.Task | None = None
         self.client = None
+        self._runs = 0
+        self._runs_to_deploy = (0, 1, math.inf)[zlib.crc32(repr((case.seed, fault)).encode()) % 3]
+        self._reached_unpatched: set[str] = set()
+        self._answers: dict[str, bool] = {}
+        self._final_answers: dict[str, bool] = {}
+        """Those before the steps that are stored. A step of the old code counts as False."""
+        self.wrong_answers: list[str] = []
         self.number = len(WORLDS)
         WORLDS.append(self)
 
@@ -125,6 +134,7 @@ class InterruptedWorld(World):
     def begin_run(self, run) -> None:
         self._root, self._is_stopping = asyncio.current_task(), False
         self._stored |= self._enqueued  # by the suspension
+        self._runs += 1
         create = run.worker_access.durable
         handover_of, why = create.args[0].handover_of, ("stopping", "paused")[self.seed // 2 % 2]
         writer = create.args[0]._replace(
@@ -154,12 +164,29 @@ class InterruptedWorld(World):
         await asyncio.sleep(PAUSE_S)
         await self.client.resume_execution(run.execution_id)
 
+    async def pass_patch(self, place: str) -> None:
+        run, is_deployed = current_execution(), self._runs > self._runs_to_deploy
+        if not is_deployed:
+            self._reached_unpatched.add(place)
+        answer = is_deployed and await run.patched(place)
+        if run.suspending or run.is_interrupted:
+            return
+        self._answers[place] = answer
+        is_open = place in self._reached_unpatched
+        if answer != self._final_answers.get(place, answer if is_open else True):
+            self.wrong_answers.append(f"patched({place!r}) was {answer} in run {self._runs}")
+
     def began(self, effect: str) -> None:
         self._begun.setdefault(effect, set(self._enqueued))
 
     def ended(self, effect: str, is_durable: bool) -> None:
         if is_durable:
             self._stored |= {effect, *self._begun[effect]}
+            is_error = any(
+                x[:2] == ("error", effect) for x in self.program.walk()
+            )  # not stored yet
+            if effect in self._answers and not is_error and not current_execution().is_interrupted:
+                self._final_answers[effect] = self._answers[effect]
         else:
             self._enqueued.add(effect)
 
@@ -265,6 +292,8 @@ def problems_of(world: InterruptedWorld, execution, items: list[str], unread: li
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
     problems = [] if seen == expected.seen else [f"it saw {seen}, not {expected.seen}"]
     problems += problems_of_items(world, items)
+    if not ("was False because" in warnings and any(node.kind in CHANGING for node in nodes)):
+        problems += world.wrong_answers
     problems += problems_of_limits(world, warnings) + problems_of_messages(world, seen, unread)
     effects = world.effects + Counter(each.value for each in unread if each.name == "echo")
     for effect in world.repeatable:

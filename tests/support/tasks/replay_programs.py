@@ -176,6 +176,9 @@ class World:
     def point(self, place: str) -> None:
         """A place at which the run can be interrupted."""
 
+    async def pass_patch(self, place: str) -> None:
+        """A place at which a deploy may add a call of `patched`."""
+
     def began(self, effect: str) -> None:
         """The task makes the call that has this effect."""
 
@@ -292,6 +295,7 @@ class Interpreter:
             await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
         else:
             self._world.point(node.name)
+            await self._world.pass_patch(node.name)
             self._write(f"{node.name} begins")
             self.items.append(f"{node.name} begins")
             self._world.began(node.name)
