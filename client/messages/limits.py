@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import Answer, Instant, QueueName, Request
+from timeball.client.messages.base import MAX_DELAY_MS, Answer, Instant, QueueName, Request
 from timeball.client.messages.queues import Concurrency, RateLimit
 
 MAX_JOB_LIMITS = 8
@@ -53,7 +53,7 @@ class LimitHold(Request, frozen=True, kw_only=True, omit_defaults=True):
 
     key: LimitKey | None = None
     until: Instant | None = None
-    delay_ms: Annotated[int, Meta(ge=0)] | None = None
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None = None
 
 
 class LimitView(Answer, frozen=True, kw_only=True):

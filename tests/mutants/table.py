@@ -12,6 +12,7 @@ from mutants.api import (
     hook_rules,
     http_rules,
     https_rules,
+    limit_api_rules,
     member_rules,
     monitoring_rules,
     prefetch_rules,
@@ -78,6 +79,7 @@ from mutants.state import (
 
 MUTANTS = (
     *https_rules.RULES,
+    *limit_api_rules.RULES,
     *durable_api_rules.RULES,
     *durable_run_rules.RULES,
     *stream_rules.RULES,

@@ -123,7 +123,8 @@ def set_limits(
     The value "none" removes a limit. Omitted limits are unchanged. A limit that an app declares
     keeps the new value until the declared one changes.
     """
-    given = {field: value or None for field, value in only_given(limits).items()} | rate
+    given: dict[str, Any] = {field: value or None for field, value in only_given(limits).items()}
+    given |= rate
     if not given:
         raise click.UsageError(
             "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "

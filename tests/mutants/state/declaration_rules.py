@@ -35,7 +35,7 @@ RULES = (
         "declared-queue-claims-first",
         "A worker claims only after its queues' limits have been applied.",
         "client/worker/declarer.py::Declarer.run_queues",
-        "if not request.queues:",
+        "if not has_limits:",
         "if True:",
         ["test_limit_holds_from_the_first_job_even_if_the_declaration_is_delayed"],
     ),

@@ -71,6 +71,15 @@ class Dispatch(Dispatcher):
     def waiting_for_room(self, queue: str) -> int:
         return 0
 
+    def waiting_for_limits(self, queue: str) -> int:
+        return 0
+
+    def waiting_by_limit(self) -> dict[str, int]:
+        return {}
+
+    def limit_waits(self, execution) -> list:
+        return []
+
     def queues_without_room(self) -> list[str]:
         return []
 
