@@ -1,8 +1,8 @@
 """Writes the rows of ordinary successes straight into bytes, from templates.
 
-Most executions differ only in their ids, times, payload, result and partition key. Their other
-fields are their *shape*. The row of a frequent shape is encoded once, by the records' own codec,
-with a hole for each of those values. Filling the holes creates no objects, and gives a row that
+Most executions differ only in their ids, times, payload, result, partition key and limits. Their
+other fields are their *shape*. The row of a frequent shape is encoded once, by the records' own
+codec, with a hole for each of those values. Filling the holes is cheap, and gives a row that
 decodes like any other. The archive's process gets the rows as a `Pack`, which it never decodes.
 """
 
@@ -26,7 +26,9 @@ from timeball.cluster.state.model.records import (
     JobState,
     Outcome,
 )
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
+from timeball.cluster.state.schema.named_limits import LimitUse
 
 PACK_ROWS: Final = 128
 MAX_VALUE_BYTES: Final = 2_048
@@ -45,6 +47,9 @@ _BIN_16: Final = 0xC5
 _STR_16: Final = 0xDA
 _HOLE: Final[Any] = msgspec.Raw(b"\xc1hole\xc1")
 _HOLES: Final = 21
+_LIMITS_HOLE: Final = 10
+"""The place of the additional hole of a job that has limits."""
+_ANY_LIMITS: Final = (LimitUse(""),)
 _ROW_HOLES: Final = "position job nominal_ms finished_ms lag_ms duration_ms"
 _JOB_HOLES: Final = "id payload created_ms partition_key"
 _EXECUTION_HOLES: Final = "job nominal_ms due_ms sequence token finished_ms result"
@@ -61,6 +66,8 @@ class Template:
         self.uses = 0
         self.parts: list[bytes] = []
         """Empty until `learn` has succeeded."""
+        self.before_limits: bytes | None = None
+        """The additional part of a shape with limits."""
         self.head: object = None
         """`Group.row`, encoded."""
 
@@ -72,9 +79,13 @@ class Template:
         attempt = _with_holes(execution.attempts[0], _ATTEMPT_HOLES)
         execution = _with_holes(replace(execution, attempts=[attempt]), _EXECUTION_HOLES)
         job = _with_holes(replace(job, execution=execution), _JOB_HOLES)
+        has_limits = job.options is not None and bool(job.options.limits)
+        if has_limits:
+            job = replace(job, options=_with_holes(job.options, "limits"))
         whole = _with_holes(replace(row, body=rows.as_body((job, None))), _ROW_HOLES)
         parts = rows.encode(whole).split(bytes(_HOLE))
-        if len(parts) == _HOLES + 1:  # or one of its values looks like a hole
+        if len(parts) == _HOLES + 1 + int(has_limits):  # or one of its values looks like a hole
+            self.before_limits = parts.pop(_LIMITS_HOLE) if has_limits else None
             self.parts, self.head = parts, rows.as_body(replace(row, body=rows.as_body(None)))
 
 
@@ -109,10 +120,13 @@ class Templates:
             and len(job.payload) + len(execution.result) <= MAX_VALUE_BYTES
         ):
             return None
+        options = job.options
+        if options is not NO_OPTIONS and options.limits:
+            options = replace(options, limits=_ANY_LIMITS)
         shape: Shape = (
             job.queue,
             attempt.worker,
-            job.options,
+            options,
             job.retry,
             job.priority,
             job.timeout_ms,
@@ -181,6 +195,9 @@ class Packer:
         _write_sized(out, parts[7], _BIN_16, job.payload)
         _write_int(out, parts[8], job.created_ms)
         _write_sized(out, parts[9], _STR_16, job.partition_key.encode())
+        if template.before_limits is not None:
+            out.write(template.before_limits)
+            out.write(rows.encode(job.options.limits))
         _write_int(out, parts[10], job.id)
         _write_int(out, parts[11], execution.nominal_ms)
         _write_int(out, parts[12], execution.due_ms)

@@ -38,6 +38,8 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job, JobState
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.named_limits import LimitUse
 from timeball.cluster.state.schema.operations import (
     RewindLogTime,
     encode_entry,
@@ -280,6 +282,15 @@ def captured(execution, templates):
     items = rows.decode_items(rows.encode(capture.parts[0].rows))
     row = rows.unpack(items)[0]
     return items[0], msgspec.structs.replace(row, body=archived(row).record)
+
+
+def test_jobs_that_differ_only_in_their_limits_share_a_template():
+    templates, execution = packing.Templates(), ordinary_success()
+    for key in range(packing.FREQUENT + 1):
+        execution.job.options = Options(task="t", limits=(LimitUse("api", str(key), key),))
+        item, row = captured(execution, templates)
+    assert isinstance(item, rows.Pack)
+    assert row == captured(execution, None)[1]
 
 
 def test_packed_row_keeps_every_field(states):

@@ -104,8 +104,10 @@ async def test_cheap_jobs_do_not_starve_a_costly_one(world):
     await world.create(*[job(api(), task="cheap")] * 10)
     await work(world, 50)
     (costly,) = await world.create(job(api(9), queue="other"))
-    await world.create(*[job(api(), task="cheap")] * 50)
-    ran = await work(world, 2_200, ("q", "other"))
+    ran = []
+    for _ in range(12):  # each would fit as it arrives
+        await world.create(job(api(), task="cheap"))
+        ran += await work(world, 100, ("q", "other"), 100)
     assert costly in [name for _, name in ran]
 
 

@@ -104,7 +104,8 @@ def test_no_window_holds_more_cost_than_its_rate_across_snapshots(log, execution
             log.release(run, unstarted=True)
         else:
             started.append((log.now_ms, run.job.options.limits[0].cost))
-            log.apply(op.Succeed([op.Success(*log.lease(run), started_ms=log.now_ms)]))
+            started_ms = rng.choice([0, log.now_ms])
+            log.apply(op.Succeed([op.Success(*log.lease(run), started_ms=started_ms)]))
         if step % 100 == 50:
             log.reload()
     sums = [
