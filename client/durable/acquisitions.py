@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import dropwhile
 from typing import Any
 
 from msgspec import UNSET
@@ -24,6 +25,7 @@ from msgspec.structs import replace
 
 from timeball.client.durable.calls import DurableCall, Fields, digest_of
 from timeball.client.durable.decision import Decision
+from timeball.client.durable.interruptions import CANCELLED
 from timeball.client.durable.table import CheckpointTable
 from timeball.client.durable.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
@@ -115,8 +117,12 @@ class Acquisitions:
             _LATEST.set(call)
 
     def renewal_if_last(self, call: DurableCall) -> AcquireCall | None:
-        """Like `renewal_of`, if earlier leases have stored no later call."""
-        return self.renewal_of(call) if self._delivered[-1:] == [call.name] else None
+        """Like `renewal_of`, if earlier leases have stored no later call, nor its cancellation."""
+        if not isinstance(call, AcquireCall) or self._delivered[-1:] != [call.name]:
+            return None
+        later = dropwhile(lambda each: each.name != call.name, list(self._table.stored.values()))
+        cancelled = [name for x in later if x.name.startswith(CANCELLED) for name in x.value]
+        return self.renewal_of(call) if not cancelled or call.renewal().name in cancelled else None
 
     def renewal_of(self, call: DurableCall | None) -> AcquireCall | None:
         """Return the call that pays for a granted acquisition again, unless this lease has paid."""

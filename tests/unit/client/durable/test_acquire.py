@@ -311,6 +311,31 @@ async def test_a_wait_that_is_given_up_takes_nothing(shop, how):
     assert shop.made == [("call", 2)]
 
 
+async def test_a_replay_does_not_pay_for_a_step_that_has_timed_out(shop):
+    @shop.app.task
+    async def ask() -> int:
+        run = current_execution()
+        with suppress(BlockTimeout):
+            async with run.timeout("limit", SECOND):
+                await run.acquire("quota", shop.tokens)
+                await run.checkpoint("ask", asyncio.sleep, 5)
+        run.write("log", "late")
+        await run.checkpoint("save", save)
+        return await shop.used("tokens")
+
+    async def save() -> None:
+        current_execution().write("log", "saving")
+        shop.note()
+        if len(shop.made) == 1:
+            await asyncio.sleep(1)
+            raise ConnectionError
+
+    async with shop.serving():
+        job = await ask.submit(shop.client)
+        assert await job.result(wait_ms=HOUR) == 1
+        assert [each async for each in job.stream("log")].count("late") == 1
+
+
 async def test_a_cancelled_job_cleans_up_without_waiting_for_its_limit(shop):
     @shop.app.task(cleanup_timeout_ms=MINUTE)
     async def ask() -> None:
@@ -354,7 +379,7 @@ async def test_ending_its_sleep_does_not_let_a_step_past_its_limit(shop):
         (lambda run, shop: run.hold_limit(shop.tokens, 30), "timedelta"),
         (lambda run, _: run.hold_limit(Limit("typo"), SECOND), "typo"),
         (
-            lambda run, shop: run.checkpoint("c", run.acquire, "q", shop.tokens),
+            lambda run, shop: run.checkpoint("c", lambda: run.sync.acquire("q", shop.tokens)),
             "inside the function",
         ),
     ],
