@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import dropwhile
 from typing import Any
 
 from msgspec import UNSET
@@ -91,7 +90,11 @@ class Acquisitions:
         self._run, self._context, self._made = run, context, made
         self._table = table
         self._share = partial(_Share, context, decision, table, waits)
-        self._delivered = [name for name in list(table.stored) if name[0] != "$"]
+        stored = table.stored.copy()
+        self._delivered = [name for name in stored if name[0] != "$"]
+        steps = (x for x in reversed(stored) if x[0] != "$" or x.startswith(CANCELLED))
+        self._last = next(steps, "")
+        self._cancelled = {y for x in stored if x.startswith(CANCELLED) for y in stored[x].value}
         self._unused: set[DurableCall] = set()
         """The acquisitions that no call has followed yet."""
 
@@ -117,12 +120,16 @@ class Acquisitions:
             _LATEST.set(call)
 
     def renewal_if_last(self, call: DurableCall) -> AcquireCall | None:
-        """Like `renewal_of`, if earlier leases have stored no later call, nor its cancellation."""
-        if not isinstance(call, AcquireCall) or self._delivered[-1:] != [call.name]:
+        """Like `renewal_of`, if earlier leases have stored no later call, nor its cancellation.
+
+        A renewal that was cancelled is always made, so that the replay takes the same path.
+        """
+        if not isinstance(call, AcquireCall):
             return None
-        later = dropwhile(lambda each: each.name != call.name, list(self._table.stored.values()))
-        cancelled = [name for x in later if x.name.startswith(CANCELLED) for name in x.value]
-        return self.renewal_of(call) if not cancelled or call.renewal().name in cancelled else None
+        if call.name != self._last and call.renewal().name not in self._cancelled:
+            return None
+        self._unused.discard(call)  # until it returns: no step follows a cancelled renewal
+        return self.renewal_of(call)
 
     def renewal_of(self, call: DurableCall | None) -> AcquireCall | None:
         """Return the call that pays for a granted acquisition again, unless this lease has paid."""

@@ -336,6 +336,25 @@ async def test_a_replay_does_not_pay_for_a_step_that_has_timed_out(shop):
         assert [each async for each in job.stream("log")].count("late") == 1
 
 
+async def test_a_renewal_that_has_timed_out_does_so_in_every_replay(shop):
+    @shop.app.task
+    async def ask() -> None:
+        run = current_execution()
+        with suppress(BlockTimeout):
+            async with run.timeout("limit", 10 * SECOND):
+                await run.acquire("quota", shop.calls)
+                await run.checkpoint("ask", divmod, 1, 0)
+        run.write("log", "late")
+        await run.checkpoint("save", shop.call)
+        await run.sleep("later", HOUR)
+
+    async with shop.serving():
+        job = await ask.submit(shop.client)
+        await job.result(wait_ms=2 * HOUR)
+        assert [each async for each in job.stream("log")] == ["late"]
+    assert shop.made == [("call", 0)]
+
+
 async def test_a_cancelled_job_cleans_up_without_waiting_for_its_limit(shop):
     @shop.app.task(cleanup_timeout_ms=MINUTE)
     async def ask() -> None:
