@@ -1,6 +1,7 @@
 """All safety rules and their mutants, by layer."""
 
 from mutants.api import (
+    acquire_rules,
     agent_rules,
     auth_rules,
     client_rules,
@@ -83,6 +84,7 @@ MUTANTS = (
     *durable_api_rules.RULES,
     *durable_run_rules.RULES,
     *stream_rules.RULES,
+    *acquire_rules.RULES,
     *agent_rules.RULES,
     *durable_script_rules.RULES,
     *member_rules.RULES,
