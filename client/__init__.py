@@ -92,6 +92,7 @@ from timeball.client.messages import QueueSettings as QueueSettings
 from timeball.client.messages import RateLimit as RateLimit
 from timeball.client.messages import Replayed as Replayed
 from timeball.client.messages import Report as Report
+from timeball.client.messages import RequestView as RequestView
 from timeball.client.messages import Retry as Retry
 from timeball.client.messages import Schedule as Schedule
 from timeball.client.messages import SchedulePreviewed as SchedulePreviewed
@@ -142,6 +143,8 @@ if TYPE_CHECKING:
     from timeball.client.handlers.limit_methods import SyncAcquired as SyncAcquired
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout as SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied as ProcessDied
+    from timeball.client.handlers.request_methods import SyncTaskRequest as SyncTaskRequest
+    from timeball.client.handlers.request_methods import TaskRequest as TaskRequest
     from timeball.client.handlers.run_hooks import TaskRun as TaskRun
     from timeball.client.handlers.timeouts import AttemptTimedOut as AttemptTimedOut
     from timeball.client.hooks.enqueue import OutgoingJob as OutgoingJob
@@ -161,6 +164,8 @@ if TYPE_CHECKING:
     from timeball.client.tasks import TaskJob as TaskJob
     from timeball.client.tasks import UnknownTask as UnknownTask
     from timeball.client.tasks import task as task
+    from timeball.client.tasks.replies import ReplyTimeout as ReplyTimeout
+    from timeball.client.tasks.replies import RequestFailed as RequestFailed
     from timeball.client.tasks.streams import StreamReader as StreamReader
     from timeball.client.tasks.streams import SyncStreamReader as SyncStreamReader
     from timeball.client.times import ScheduleWarning as ScheduleWarning
@@ -192,12 +197,14 @@ _LAZY = {
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",
     "handlers.run_hooks": "TaskRun",
+    "handlers.request_methods": "SyncTaskRequest TaskRequest",
     "hooks.enqueue": "OutgoingJob",
     "middleware": "CreateMiddleware HandlerMiddleware",
     "outbox.errors": "NotCommitted RowRefused",
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
     "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
+    "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
     "times": "ScheduleWarning",
     "transport.failover": "Backoff",

@@ -80,7 +80,8 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
         yield
     except (NotFound, MethodNotAllowed, InvalidRequest) as error:
         no_route = isinstance(error, MethodNotAllowed) or error.detail.startswith("no route")
-        if no_route or messages.FieldError("from_checkpoint", "unknown field") in error.errors:
+        unknown = {x.field.rpartition(".")[2] for x in error.errors if x.detail == "unknown field"}
+        if no_route or unknown & {"from_checkpoint", "job", "aliases"}:
             raise Conflict(f"this cluster is too old for {what}: upgrade it") from error
         if any(x.field.endswith("].drop") and x.detail == "unknown field" for x in error.errors):
             raise InvalidRequest.at("drop", "this cluster is too old for it: upgrade it") from error

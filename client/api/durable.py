@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import log_warnings, segment
-from timeball.client.api.create_middleware import replayable
+from timeball.client.api.create_middleware import chain, replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
@@ -35,8 +36,11 @@ _TRUNCATED = (
 class DurableCalls(LeaseCalls, ExecutionCalls):
     """The methods of `Client` for durable tasks.
 
-    They raise `Conflict` if a node of the cluster is too old for durable tasks.
+    They raise `Conflict` if a node of the cluster is too old for them.
     """
+
+    _middleware: Sequence[Any]
+    _warn_of: Callable[..., None]
 
     async def send_message(
         self,
@@ -65,36 +69,129 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             Conflict: The execution has ended, or has too many unread messages.
             InvalidRequest: The value would not arrive as it is, or is too large.
         """
+        message = self._new_message(name, value, value_type, message_id)
+        message = replace(message, idempotency_key=idempotency_key, queue=queue)
+        return await self._send_to(execution_id, message, "/v1/messages", "durable tasks")
+
+    @replayable
+    async def send_request(
+        self,
+        execution_id: str | None,
+        name: str,
+        value: Any = None,
+        *,
+        idempotency_key: str | None = None,
+        queue: str | None = None,
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> messages.MessageSent:
+        """Like `send_message`, for a message whose reply `wait_for_reply` is to read."""
+        message = self._new_message(name, value, value_type, message_id)
+        message = replace(message, idempotency_key=idempotency_key, queue=queue)
+        return await self._send_to(execution_id, message, "/v1/requests", "requests")
+
+    async def wait_for_reply(
+        self,
+        execution_id: str,
+        message_id: str,
+        *,
+        wait_ms: Duration = 30_000,
+        consistency: Consistency = "applied",
+    ) -> messages.RequestView:
+        """Wait up to `wait_ms` for the outcome of a request, and return it even if it is pending.
+
+        This is a long poll that fails over to another node. Raises `NotFound`.
+        """
+        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+        query = {**self._freshness(consistency, 0), "message_id": message_id}
+
+        def poll(path: str) -> Awaitable[messages.RequestView]:
+            return self._long_poll(
+                f"{path}/reply",
+                messages.RequestView,
+                query,
+                lambda view: view.status != "pending",
+                max(by_ms - self._policy.now_ms(), 0),
+            )
+
+        with needing_durable_tasks("requests"):
+            return await self._load_result(await self._following(execution_id, poll))
+
+    @replayable
+    async def send_or_start(
+        self,
+        job: messages.NewJob,
+        name: str,
+        value: Any = None,
+        *,
+        message_id: str | None = None,
+        value_type: Any = None,
+        aliases: Sequence[str] = (),
+    ) -> messages.JobCreated:
+        """Send a message to the unfinished job that has the key of `job`, or create `job` with it.
+
+        The result is `merged` if the job existed, and a "duplicate" if the message did.
+
+        Args:
+            job: A one-time job with an `idempotency_key`, which it then holds until it ends.
+            name: As in `send_message`, like `value` and `value_type`.
+            message_id: The jobs of a key accept each id once. Default: random.
+            aliases: Other names that the task of an existing job may have.
+
+        Raises:
+            KeyReused: A job of another task or queue has the key.
+            Conflict: The job has too many unread messages.
+            TimeballError: As for `create`.
+        """
+        if not getattr(job, "idempotency_key", None):
+            raise InvalidRequest.at("job", "expected a NewJob that has an idempotency_key")
+        message = replace(
+            self._new_message(name, value, value_type, message_id), aliases=tuple(aliases)
+        )
+
+        async def send(job: messages.NewJob) -> messages.JobCreated:
+            encoded = msgspec.Raw(encode_request(job))
+            keyed = replace(message, job=encoded, idempotency_key=job.idempotency_key)
+            created = (await self._send_to(None, keyed, "/v1/messages", "send_or_start")).job
+            assert created is not None
+            log_warnings(created.warnings)
+            if created.queue_lacks:
+                self._warn_of(job.queue, created.queue_lacks)
+            return created
+
+        return await chain(self._middleware, send)(job)
+
+    def _new_message(
+        self, name: str, value: Any, value_type: Any, message_id: str | None
+    ) -> messages.NewMessage:
         from timeball.client.values.value_types import encode_message
 
-        if not isinstance(execution_id, str | None):
-            given = type(execution_id).__name__
-            raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
         if isinstance(name, str):  # a lone surrogate is escaped as in the name of a receive
             name = str.encode(name, errors="backslashreplace").decode()
         if message_id is None:
             message_id = RANDOM_ID_PREFIX + self.new_request_id()
-        message = messages.NewMessage(
-            execution_id=execution_id and await self._execution_id(execution_id),
-            idempotency_key=idempotency_key,
-            queue=queue,
-            name=name,
-            value=encode_message(value, value_type),
-            message_id=message_id,
-        )
-        request_id = "" if idempotency_key is None else self.new_request_id()
+        encoded = encode_message(value, value_type)
+        return messages.NewMessage(name=name, value=encoded, message_id=message_id)
+
+    async def _send_to(
+        self, execution_id: str | None, message: messages.NewMessage, path: str, feature: str
+    ) -> messages.MessageSent:
+        if not isinstance(execution_id, str | None):
+            given = type(execution_id).__name__
+            raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
+        recipient = execution_id and await self._execution_id(execution_id)
+        request_id = "" if message.idempotency_key is None else self.new_request_id()
         while True:
-            body, safe = encode_request(message), Repeat.ALWAYS_SAFE
-            call = HttpCall(
-                "POST", "/v1/messages", messages.MessageSent, body, request_id, repeat=safe
-            )
+            body = encode_request(replace(message, execution_id=recipient))
+            safe = Repeat.ALWAYS_SAFE
+            call = HttpCall("POST", path, messages.MessageSent, body, request_id, repeat=safe)
             try:
-                with needing_durable_tasks():
+                with needing_durable_tasks(feature):
                     return await self._call(call)
             except NotFound as error:
                 if not error.replaced_by or execution_id is None:
                     raise
-                message = replace(message, execution_id=error.replaced_by)  # it was rescheduled
+                recipient = error.replaced_by  # it was rescheduled
 
     async def end_sleep(self, execution_id: str, name: str | None = None) -> messages.SleepEnded:
         """End an execution's sleep now: the one with this name, or else all, or its snooze.

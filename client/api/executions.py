@@ -188,7 +188,7 @@ class ExecutionCalls(StoreCalls):
         self,
         path: str,
         response_type: type[T],
-        query: Mapping[str, int],
+        query: Mapping[str, str | int | None],
         has_ended: Callable[[T], bool],
         wait_ms: Duration,
     ) -> T:

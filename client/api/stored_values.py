@@ -41,7 +41,9 @@ from timeball.client.transport.flow import HttpCall, Lane, encode, encode_reques
 log = logging.getLogger("timeball.client")
 
 T = TypeVar("T")
-View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.ParentResult)
+View = TypeVar(
+    "View", messages.ExecutionView, messages.StepView, messages.ParentResult, messages.RequestView
+)
 Item = TypeVar("Item", bound=messages.Request)
 
 _MAX_REMEMBERED = 10_000

@@ -34,7 +34,9 @@ from timeball.client.transport.http import SyncTransport
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_WAITS = frozenset({"wait", "wait_for_workflow", "wait_for_bulk", "stream", "events"})
+_WAITS = frozenset(
+    {"wait", "wait_for_workflow", "wait_for_bulk", "wait_for_reply", "stream", "events"}
+)
 """The methods that wait for something other than a response."""
 
 
@@ -260,6 +262,9 @@ class SyncClient:
     pause_execution = blocking(Client.pause_execution)
     resume_execution = blocking(Client.resume_execution)
     send_message = blocking(Client.send_message)
+    send_request = blocking(Client.send_request)
+    wait_for_reply = blocking(Client.wait_for_reply)
+    send_or_start = blocking(Client.send_or_start)
     end_sleep = blocking(Client.end_sleep)
     continue_execution = blocking(Client.continue_execution)
     checkpoints = iterating(Client.checkpoints)

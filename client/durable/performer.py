@@ -40,6 +40,7 @@ from timeball.client.durable.raised import (
     Reactions,
     decode_error,
 )
+from timeball.client.durable.requests import CloseCall, RequestCall, past_rejections, takes_message
 from timeball.client.durable.table import CheckpointTable, copied
 from timeball.client.durable.time_limits import Expired, TimeLimits
 from timeball.client.durable.waits import Waits
@@ -88,6 +89,7 @@ class Performer:
     def begin(self) -> None:
         """Create the state of one call of the handler."""
         self._names = Names()
+        self.has_closed_inbox = False
         self._waits.scopes.rewind()
         self.raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
@@ -121,18 +123,34 @@ class Performer:
         self.acquisitions.note_call(call)
         self.patches.note_call(call.name)
         if call.name not in self._table.stored:
+            self._check_inbox(call)
             if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
                 self._decision.fail(left_out)
             if call.kind in KINDS_WITH_EFFECTS:
                 self.raised.note_effect()
 
+    def _check_inbox(self, call: DurableCall) -> None:
+        """Refuse a new call that would wait for ever, or let the task end with a message unseen."""
+        if self.has_closed_inbox and takes_message(call):
+            self._decision.fail(f"{call.name!r} waits for a message, but the inbox is closed")
+        if isinstance(call, CloseCall):
+            for other in map(self._table.stored.get, list(self._interruptions.unfinished)):
+                if other is not None and other.kind == "receive" and other.message[0] != "$":
+                    self._decision.fail(
+                        f"close_inbox is called while {other.name!r} waits; cancel that first"
+                    )
+
     async def perform(self, call: DurableCall, blocking: bool) -> Any:
         """Return the outcome of an admitted call, or raise its error."""
         await self._finish([call], blocking)
+        while isinstance(call, RequestCall) and call.queue_rejection(self._table):
+            await self._store_facts(call.name, blocking)
+            await self._finish([call := call.next_message()], blocking)
         if not self.cleanup.is_due and (renewal := self.acquisitions.renewal_if_last(call)):
             await self._finish([renewal], blocking, then=_go_on)
         self._table.streams.note_outcome(call)
         stored = self._table.stored[call.name]
+        self.has_closed_inbox |= isinstance(call, CloseCall) and stored.value is True
         if _is_error(stored):
             self._raise_stored(call, stored)
         self._reactions.note_success(call.name)
@@ -148,11 +166,14 @@ class Performer:
     async def first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
         """Return the name and the outcome of the admitted wait that ends first."""
         stored = self._table.stored
-        winner = next((call for call in calls if _winner_marker(call) in stored), None)
-        if winner is None:
+        is_new = False
+        while True:
+            calls = [past_rejections(call, self._table) for call in calls]
+            if winner := next((call for call in calls if _winner_marker(call) in stored), None):
+                break
+            is_new = True
             await self._finish(calls, blocking, then=self._choose_winner)
-            winner = next(call for call in calls if _winner_marker(call) in stored)
-        elif not blocking and (task := asyncio.current_task()) is not None:
+        if not (is_new or blocking) and (task := asyncio.current_task()) is not None:
             self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
         return winner.given_name, await self.perform(winner, blocking)
 
@@ -161,12 +182,18 @@ class Performer:
         table = self._table
         ended = [call for call in calls if table.is_settled(call.name)]
         winner = min(ended, key=lambda call: table.stored[call.name].end_ms)
+        if isinstance(winner, RequestCall) and winner.queue_rejection(table):
+            await self._store_facts(winner.name, blocking)  # `first` then waits again
+            return
         kept = [x for x in ended if x.kind == "call" and table.stored[x.name].status == "done"]
         losers = [call.name for call in calls if call is not winner and call not in kept]
         self._table.add_value_fact(_winner_marker(winner), winner.name, drop=losers)
+        await self._store_facts(winner.name, blocking)
+
+    async def _store_facts(self, name: str, blocking: bool) -> None:
         self._waits.add_in_flight(1)
         try:
-            await self._waits.store_facts(winner.name, blocking)
+            await self._waits.store_facts(name, blocking)
         finally:
             self._waits.add_in_flight(-1)
 
@@ -401,4 +428,4 @@ def _winner_marker(call: DurableCall) -> str:
 
 
 def _is_error(stored: Checkpoint) -> bool:
-    return stored.kind == "value" and is_raised(stored.value)
+    return stored.kind == "value" and not stored.message and is_raised(stored.value)

@@ -34,6 +34,7 @@ from timeball.client.durable.performer import Performer
 from timeball.client.durable.raised import (
     Raised,
 )
+from timeball.client.durable.requests import REQUEST_CALLS, ask
 from timeball.client.durable.table import CheckpointTable, copied
 from timeball.client.durable.time_limits import TimeLimit
 from timeball.client.durable.waits import FULL_QUEUE_MS, Waits
@@ -60,7 +61,7 @@ from timeball.client.values.value_types import encode_message
 log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
-_CALLS = {**CALLS, "acquire": AcquireCall, "wait_for": JobWait}
+_CALLS = {**CALLS, **REQUEST_CALLS, "acquire": AcquireCall, "wait_for": JobWait}
 
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
@@ -151,6 +152,15 @@ class DurableRun:
         self._unawaited[name] = None
         return Awaited(answered, partial(self._forgotten, name))
 
+    def receive_request(self, blocking: bool, name: str, *args: Any) -> Any:
+        """Make the call of `receive_request`, whose reply has the same form."""
+        return self.start("receive_request", blocking, name, *args, self._context, blocking)
+
+    def ask(self, blocking: bool, name: str, *args: Any) -> Any:
+        """Make the calls of `ask`. Return the reply with `blocking`, and else a coroutine."""
+        asking = ask(self.start, blocking, name, *args)
+        return run_sync(asking) if blocking else asking
+
     def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
         """Return the context manager of a stored time limit."""
         self.refuse_in_checkpoint(f"timeout {checked_name(name)!r}")
@@ -193,6 +203,8 @@ class DurableRun:
             self._decision.fail(
                 "restart would drop durable calls that have not finished; await them first"
             )
+        if self._performer.has_closed_inbox:
+            self._decision.fail("restart follows a close_inbox that has succeeded; return instead")
         if self._context.follow_ups is not None:
             self._decision.fail(
                 "restart would drop follow-ups, which need a success; use call instead"

@@ -27,6 +27,7 @@ from timeball.client.durable.script_channel import Finished
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.exits import ORIGINS, TICKS, Origin
+from timeball.client.handlers.request_methods import TaskRequest
 from timeball.client.messages import MAX_BODY_BYTES, NewJob
 
 _MIN_DESCRIPTOR = 20
@@ -49,6 +50,8 @@ class ScriptCalls:
         self._socket.setblocking(False)
         self._branches: set[asyncio.Task[None]] = set()
         self._ending: BaseException | None = None
+        self._requests: dict[str, TaskRequest[object]] = {}
+        """The latest unanswered one of each name."""
 
     def serve(self, kill: Callable[[], None]) -> None:
         """Accept calls. `kill` ends the script."""
@@ -111,6 +114,18 @@ class ScriptCalls:
                     delay = timedelta(milliseconds=delay_ms)
                     await run.sleep(name, datetime.fromisoformat(until) if until else delay)
                     return Finished()
+                case channel.Receive(name, timeout_ms, is_request=True):
+                    timeout = None if timeout_ms is None else timedelta(milliseconds=timeout_ms)
+                    self._requests[name] = await run.receive_request(name, object, timeout=timeout)
+                    return _printed(self._requests[name].value)
+                case channel.Respond(name, value, reason):
+                    if (asked := self._requests.pop(name, None)) is None:
+                        raise ValueError(f"reply {name!r} needs `receive {name} --request` first")
+                    decoded = msgspec.json.decode(value)
+                    await (asked.reply(decoded) if reason is None else asked.reject(reason))
+                    return Finished()
+                case channel.CloseInbox():
+                    return Finished(0 if await run.close_inbox() else 1)
                 case channel.Receive(name, timeout_ms):
                     return _printed(await run.receive(name, object, timeout_ms=timeout_ms))
                 case channel.CallChild(name, job):

@@ -46,10 +46,23 @@ class Sleep(Request, frozen=True):
 
 
 class Receive(Request, frozen=True):
-    """Waits for a message."""
+    """Waits for a message, or for a request."""
 
     name: str
     timeout_ms: int | None
+    is_request: bool = False
+
+
+class Respond(Request, frozen=True):
+    """Replies to the latest request of a name with JSON, or rejects it."""
+
+    name: str
+    value: str
+    error: str | None
+
+
+class CloseInbox(Request, frozen=True):
+    """Closes the inbox unless a message is unread."""
 
 
 class CallChild(Request, frozen=True, tag="Call"):
@@ -100,7 +113,18 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     problem: str = ""
 
 
-AnyRequest = Checkpoint | Sleep | Receive | CallChild | WaitFor | Patched | Snooze | Misuse
+AnyRequest = (
+    Checkpoint
+    | Sleep
+    | Receive
+    | Respond
+    | CloseInbox
+    | CallChild
+    | WaitFor
+    | Patched
+    | Snooze
+    | Misuse
+)
 
 
 def encode_line(message: Request | RunCommand | Finished) -> bytes:

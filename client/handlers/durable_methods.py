@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.handlers.limit_methods import BlockingLimitCalls, LimitCalls, RunLimits
+from timeball.client.handlers.request_methods import BlockingRequestCalls, RequestMethods
 from timeball.client.messages import MAX_DELAY_MS, Delivery, JobCreated, NewJob, Suspension
 from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
@@ -135,7 +136,7 @@ class Durable(Protocol):
     def rewind(self) -> None: ...
 
 
-class DurableMethods(LimitCalls):
+class DurableMethods(RequestMethods, LimitCalls):
     """The methods of `ExecutionContext` for durable tasks."""
 
     __slots__ = ()
@@ -383,7 +384,7 @@ class DurableMethods(LimitCalls):
         return inside[0].key_of(inside[1])
 
 
-class BlockingCalls(BlockingLimitCalls):
+class BlockingCalls(BlockingRequestCalls, BlockingLimitCalls):
     """`ExecutionContext.sync`: the durable calls of a handler in a thread or process."""
 
     __slots__ = ()

@@ -39,6 +39,8 @@ _CALLED = {
     **dict.fromkeys(("create", "create_many", "create_workflow"), "enqueue"),
     "_cancel_by_handle": "cancel",
 }
+SENDS = ("send_message", "send_request", "send_or_start")
+"""The methods whose third argument is the value of a message."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 
 
@@ -109,7 +111,7 @@ class Enqueues:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
-                if method == "send_message" and kwargs.get("message_id") is None:
+                if method in SENDS and kwargs.get("message_id") is None:
                     self._warn_if_repeated()
                 self._add(method, request, result := await send_new(args, kwargs))
             return result
@@ -232,8 +234,12 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
             listed = [[each.get("queue"), each.get("payload"), _options(each)] for each in jobs]
             request = [listed, _options(kwargs)]
         else:
-            if method == "send_message":
+            if method in SENDS:
                 args, kwargs = with_encoded_message(args, kwargs)
+            if method == "send_or_start":  # the key names the recipient, whatever would start it
+                job = _fields_of(args[0] if args else kwargs.get("job"))
+                args = [job.get("queue"), job.get("idempotency_key"), *args[1:]]
+                kwargs = {k: v for k, v in kwargs.items() if k not in ("job", "aliases")}
             given = {
                 k: v for k, v in kwargs.items() if k != "request_id" and v is not msgspec.UNSET
             }
@@ -245,7 +251,7 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
 def with_encoded_message(
     args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Return the arguments of `send_message` with the value as it travels. Raises like it."""
+    """Return the arguments of one of `SENDS` with the value as it travels. Raises like it."""
     others = {name: each for name, each in kwargs.items() if name not in ("value", "value_type")}
     value = args[2] if len(args) > 2 else kwargs.get("value")
     encoded = encode_request(encode_message(value, kwargs.get("value_type")))

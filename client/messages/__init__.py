@@ -22,6 +22,7 @@ from timeball.client.messages.notifications import *
 from timeball.client.messages.options import *
 from timeball.client.messages.outbox import *
 from timeball.client.messages.queues import *
+from timeball.client.messages.requests import *
 from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *
 from timeball.client.messages.stored_values import *

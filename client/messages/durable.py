@@ -18,9 +18,10 @@ from timeball.client.messages.base import (
     Request,
     Token,
 )
-from timeball.client.messages.jobs import NewJob
+from timeball.client.messages.jobs import JobCreated, NewJob
 from timeball.client.messages.limits import LimitUses
 from timeball.client.messages.options import MAX_TAG
+from timeball.client.messages.requests import MessageId, ReplyError
 from timeball.client.messages.streams import StreamAppend, StreamName
 
 MAX_CHECKPOINTS = 10_000
@@ -86,6 +87,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
 
+    A `value` with `reply_to` is the reply to the message with that id, or rejects it with `error`.
+
     A write with `append` and the name "$streams" adds to streams, and creates no checkpoint. Nor
     does one with `watch` and the name "$watch".
     """
@@ -109,6 +112,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     limits: LimitUses | None = None
     settle: bool = False
     awaited_id: Annotated[str, Meta(min_length=1, max_length=64)] | None = None
+    reply_to: MessageId | None = None
+    error: ReplyError | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -162,6 +167,8 @@ class Checkpoint(Answer, frozen=True, omit_defaults=True):
     end_ms: int = 0
     """The cluster's time at which it has ended, or its deadline while it is pending."""
     acquisition: Acquisition | None = None
+    message_id: str = ""
+    """The id of the message that a receive has taken, or that a value replies to."""
 
 
 class Durable(Answer, frozen=True):
@@ -262,6 +269,9 @@ class NewMessage(Request, frozen=True, kw_only=True, omit_defaults=True):
 
     `queue` is needed for a key whose scope is its queue. An execution accepts each `message_id`
     once, and so do the jobs of one key together. That makes the request safe to repeat.
+
+    With `job`, that job is created together with the message, unless an unfinished one has the key.
+    It holds the key until it ends. An existing one must run the same task, or one of `aliases`.
     """
 
     execution_id: str | None = None
@@ -269,7 +279,9 @@ class NewMessage(Request, frozen=True, kw_only=True, omit_defaults=True):
     queue: NamedQueue | None = None
     name: CheckpointName
     value: Any = None
-    message_id: Annotated[str, Meta(min_length=1, max_length=64)] | None = None
+    message_id: MessageId | None = None
+    job: NewJob | None = None
+    aliases: Annotated[tuple[Key, ...], Meta(max_length=100)] = ()
 
 
 class MessageSent(Answer, frozen=True, kw_only=True):
@@ -279,6 +291,8 @@ class MessageSent(Answer, frozen=True, kw_only=True):
     message_id: str
     duplicate: bool
     applied_index: int
+    job: JobCreated | None = None
+    """For a message with `job`: its recipient, which is `merged` if it existed already."""
 
 
 class EndSleep(Request, frozen=True, omit_defaults=True):

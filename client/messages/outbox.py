@@ -15,6 +15,7 @@ from timeball.client.messages.base import (
     Problem,
     Request,
 )
+from timeball.client.messages.durable import NewMessage
 from timeball.client.messages.job_updates import JobPut
 from timeball.client.messages.jobs import JobCreated, NewJob
 from timeball.client.messages.workflows import NewWorkflow, WorkflowCreated
@@ -37,12 +38,13 @@ class ScheduleChange(Request, frozen=True, omit_defaults=True):
 
 
 class OutboxRow(Request, frozen=True, omit_defaults=True):
-    """One row, with a job, a workflow or the change of a schedule."""
+    """One row, with a job, a workflow, the change of a schedule, or a message that has `job`."""
 
     key: RowKey
     job: NewJob | None = None
     workflow: NewWorkflow | None = None
     schedule: ScheduleChange | None = None
+    message: NewMessage | None = None
 
 
 class OutboxRows(Request, frozen=True, omit_defaults=True):

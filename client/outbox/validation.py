@@ -34,6 +34,12 @@ def job_row(body: bytes) -> NewRow:
     return NewRow(_new_key(), "job", job.queue, _storable(name), body)
 
 
+def message_row(body: bytes) -> NewRow:
+    """Return the row for an encoded `NewMessage` that has a job. Raises `InvalidRequest`."""
+    check_size(_decode(body, messages.NewMessage).value, "value")
+    return job_row(bytes(fields_of(body)["job"]))._replace(kind="message", body=body)
+
+
 def workflow_row(body: bytes) -> NewRow:
     """Return the row for an encoded `NewWorkflow`. Raises `InvalidRequest`."""
     steps = fields_of(fields_of(body).get("steps", b"")).values()

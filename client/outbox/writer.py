@@ -21,13 +21,13 @@ from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.messages import JobCreated, JobsCreated, WorkflowCreated
+from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database
 from timeball.client.outbox.own_rows import send_at_commit
 from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import log
-from timeball.client.outbox.validation import job_row, workflow_row
+from timeball.client.outbox.validation import job_row, message_row, workflow_row
 from timeball.client.outbox.waiting import (
     ID_PREFIX,
     NO_RELAY,
@@ -43,8 +43,8 @@ from timeball.client.transport.flow import Send, Steps
 
 T = TypeVar("T")
 
-_CHANGES = ("send_message", "cancel", "cancel_workflow")
-_READS = ("wait", "execution", "job", "wait_for_workflow", "workflow", *_CHANGES)
+_CHANGES = ("send_message", "send_request", "cancel", "cancel_workflow")
+_READS = ("wait", "wait_for_reply", "execution", "job", "wait_for_workflow", "workflow", *_CHANGES)
 """What a handle calls. Each takes an id first."""
 _CHANGE_WAIT_MS = 10_000
 """How long a message or a cancel waits for the relay to create its job."""
@@ -125,6 +125,12 @@ class Writer(Forwarder):
             row = job_row(body)
             [name] = await self._write([row._replace(key=self._key or row.key)])
             return JobCreated("created", name, name)
+        if path == "/v1/messages":
+            [name] = await self._write([message_row(body)])
+            job = JobCreated("created", name, name)
+            return MessageSent(
+                execution_id=name, message_id="", duplicate=False, applied_index=0, job=job
+            )
         if path != "/v1/jobs/batch":
             raise TypeError("this client only writes to an outbox: use current_client()")
         jobs = msgspec.msgpack.decode(body, type=_Batch).jobs

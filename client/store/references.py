@@ -30,7 +30,7 @@ _LITERAL = STORED_MARK + b"="
 """Starts a `$stored` that holds its value itself: data that would look like a reference."""
 _DIGEST_BYTES = 32
 _MIN_ARGUMENT_BYTES = 256
-_OBJECTS = ("job", "workflow", "schedule")
+_OBJECTS = ("job", "workflow", "schedule", "message")
 _LISTS = ("jobs", "items", "rows")
 
 _encode = msgspec.msgpack.Encoder().encode

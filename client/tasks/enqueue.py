@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Mapping
+from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from timeball.client import destination
 from timeball.client.api.sync_client import run_sync
-from timeball.client.messages import Recurring
+from timeball.client.hooks.enqueue import OutgoingCall, send_prepared
+from timeball.client.messages import NewJob, Recurring
+from timeball.client.tasks.app_middleware import around_create
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
 from timeball.client.times import Duration
 
@@ -92,6 +95,99 @@ class EnqueueMethods(Generic[P, R]):
         return await _once(self).submit_many(await self._client(), calls)
 
     @overload
+    def send_or_start(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> SyncTaskJob[T]: ...
+    @overload
+    def send_or_start(
+        self,
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> SyncTaskJob[R]: ...
+    def send_or_start(
+        self,
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> Any:
+        """Send a message to the unfinished job of a key, and first enqueue it if there is none.
+
+        Both are one operation, which uses an outbox like `enqueue`. The handle is `merged` if the
+        job existed. A task that returns only after `close_inbox` misses no such message.
+
+        Args:
+            key: The job's idempotency key, which it holds until it ends.
+            topic: The name that the task passes to `receive`.
+            value: Anything that a message can be. `value_type` is as in `send_message`.
+            args: The arguments of a new job: a dict of keyword arguments, or a tuple.
+            message_id: The jobs of a key accept each id once. Default: random.
+
+        Raises:
+            KeyReused: A job of another task or queue has the key.
+            Conflict: The job has too many unread messages.
+        """
+        message = {"message_id": message_id, "value_type": value_type}
+        return _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
+
+    @overload
+    async def asend_or_start(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> TaskJob[T]: ...
+    @overload
+    async def asend_or_start(
+        self,
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> TaskJob[R]: ...
+    async def asend_or_start(
+        self,
+        key: str,
+        topic: str,
+        value: Any = None,
+        /,
+        *,
+        args: CallArguments = (),
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> Any:
+        """Like `send_or_start`, for async code."""
+        client, message = await self._client(), {"message_id": message_id, "value_type": value_type}
+        return await _send_or_start(_once(self), client, key, args, topic, value, message)
+
+    @overload
     def job(self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /) -> SyncTaskJob[T]: ...
     @overload
     def job(self, job_id: str, /) -> SyncTaskJob[R]: ...
@@ -153,6 +249,23 @@ class EnqueueMethods(Generic[P, R]):
 
     async def _client(self) -> Any:
         return await destination.enqueuing_client(self._connection, self.app)
+
+
+def _send_or_start(
+    task: Any, client: Any, key: str, args: Any, topic: str, value: Any, message: dict[str, Any]
+) -> Any:
+    """Give the job its task's options, hooks and middleware, as `Task.submit` does."""
+    task = task.with_options(idempotency_key=key)
+    options = {k: v for k, v in task.options.items() if v is not None and k != "request_id"}
+    job = task._job_of_call(tuple(args) if isinstance(args, list) else args, options)
+
+    def send(job: NewJob) -> Any:
+        return client.send_or_start(job, topic, value, aliases=task.aliases, **message)
+
+    def create(jobs: list[NewJob]) -> Any:
+        return around_create(task.app, client, send, jobs[0])
+
+    return task._bound(client, partial(send_prepared, client, [OutgoingCall(task, job)], create))
 
 
 def _once(task: Any) -> Any:

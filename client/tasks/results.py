@@ -47,6 +47,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.durations import either
 from timeball.client.running import calling_execution
+from timeball.client.tasks.replies import Asking, SyncAsking
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 from timeball.client.times import Duration, duration_ms
 
@@ -244,7 +245,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
 explain_attributes(_BoundJob, "job", JOB_ATTRIBUTES)
 
 
-class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
+class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
     """The handle of a job, as `enqueue` and `Task.job` return it. Its methods block."""
 
     def state(self) -> JobState:
@@ -365,7 +366,7 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         )
 
 
-class TaskJob(_BoundJob, Generic[T_co], frozen=True):
+class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
     """The handle of a job in async code, as `aenqueue` and `Task.ajob` return it."""
 
     async def state(self) -> JobState:

@@ -23,6 +23,7 @@ Sender = Callable[[Send], Awaitable[Reply | NoReply]]
 
 _POLLS = ("/v1/claims", "/v1/workers/", "/v1/schedules/declare", "/v1/queues")
 _WITHDRAW = "/v1/claims/withdraw"
+_OUTCOMES = ("replied", "rejected", "unanswered", "expired")
 _MIN_HOLD_MS = 10_000
 _LONG_HOLD_MS = 3_600_000
 _MAX_LONG_HOLDS = 1_000
@@ -31,14 +32,16 @@ _MAX_LONG_HOLDS = 1_000
 
 class _Polled(msgspec.Struct):
     state: str = ""
+    status: str = ""
     executions: list[msgspec.Raw] = []
 
 
 def has_ended(reply: Reply | NoReply) -> bool:
-    """Whether a response has a finished execution or workflow, or is an error."""
+    """Whether a response has a finished execution, workflow or request, or is an error."""
     if isinstance(reply, NoReply) or reply.status != 200:
         return True
-    return msgspec.msgpack.decode(reply.body, type=_Polled).state in {*ENDED, "failed"}
+    polled = msgspec.msgpack.decode(reply.body, type=_Polled)
+    return polled.state in {*ENDED, "failed"} or polled.status in _OUTCOMES
 
 
 class Dormancy:

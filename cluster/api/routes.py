@@ -10,7 +10,7 @@ from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
 from timeball.cluster.api.declarations import queues as declared_queues
-from timeball.cluster.api.durable import checkpoints, continuations, outside, streams
+from timeball.cluster.api.durable import checkpoints, continuations, outside, requests, streams
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
@@ -64,6 +64,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *checkpoints.endpoints,
     *outside.endpoints,
     *continuations.endpoints,
+    *requests.endpoints,
     *streams.endpoints,
     *workers.endpoints,
     *versions.endpoints,

@@ -22,7 +22,7 @@ MAX_WAITING = 4_096
 _RECENT_CANCELLATIONS = 10_000
 _WHOLE = -1
 """Takes the place of the nominal time in the key of a workflow."""
-_ITEMS = "items"
+_ITEMS, _REPLY = "items", "reply"
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
@@ -39,6 +39,11 @@ class CompletionWaiters(_Limited):
     readers = sending = 0
     """How many clients are reading a stream, and how many of those are being sent items."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._asked: dict[tuple[int, int], set[tuple[int, int, str, str]]] = {}
+        """The keys of the requests that wait for a reply, by execution."""
+
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""
         if not self._waiting:
@@ -48,10 +53,31 @@ class CompletionWaiters(_Limited):
                 self._wake(self._waiting.get((job, nominal_ms), ()))
                 if self.readers:
                     self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
+                if self._asked:
+                    self._wake_askers(job, nominal_ms, "")
+        for job, nominal_ms, message_id in applied.events.replied:
+            self._wake_askers(job, nominal_ms, message_id)
         for job, nominal_ms in applied.events.streamed:
             self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
         for workflow in applied.workflows:
             self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
+
+    def _wake_askers(self, job: int, nominal_ms: int, message_id: str) -> None:
+        one = ((job, nominal_ms, _REPLY, message_id),)
+        for key in one if message_id else self._asked.get((job, nominal_ms), ()):
+            self._wake(self._waiting.get(key, ()))
+
+    async def wait_for_reply(self, execution: Execution, message_id: str, seconds: float) -> None:
+        """Return when a request may have its outcome, or after `seconds`."""
+        identity = execution.job.id, execution.nominal_ms
+        self._asked.setdefault(identity, set()).add(key := (*identity, _REPLY, message_id))
+        try:
+            await self._wait(key, seconds)
+        finally:
+            if key not in self._waiting:
+                self._asked[identity].remove(key)
+                if not self._asked[identity]:
+                    del self._asked[identity]
 
     async def wait(self, execution: Execution, seconds: int) -> None:
         """Return when the execution has ended or may have, or after `seconds`."""

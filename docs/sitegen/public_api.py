@@ -43,6 +43,7 @@ PAGES = {
             CLIENT: "StreamReader SyncStreamReader "
             "Acquired SyncAcquired "
             "BlockingCalls Snooze Suspended ChildFailed JobFailed ReceiveTimeout CheckpointError "
+            "TaskRequest SyncTaskRequest RequestFailed ReplyTimeout "
             "CheckpointMismatch BlockTimeout"
         },
     ),

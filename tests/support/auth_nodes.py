@@ -130,7 +130,7 @@ def sample(endpoint, ids):
         "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
         "checkpointExecutions": {"items": [{**hold, "name": "a"}]},
         "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
-        "sendMessage": {"execution_id": ids["execution_id"], "name": "a"},
+        "send(Message|Request)": {"execution_id": ids["execution_id"], "name": "a"},
         "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
         "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
     }
@@ -143,4 +143,5 @@ def sample(endpoint, ids):
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
     query = "?follow=false" if endpoint.id == "readStream" else query
+    query = "?message_id=m" if endpoint.id == "getReply" else query
     return endpoint.method, path + query, body

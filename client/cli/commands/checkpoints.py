@@ -1,18 +1,20 @@
-"""Durable tasks in `timeball execution`: their checkpoints, messages, sleeps and streams."""
+"""Durable tasks in `timeball execution`: their checkpoints, messages, requests and streams."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
-from timeball.client.cli.options import flag, option
+from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import read_json
 from timeball.client.logs import printable
 from timeball.client.messages import (
@@ -20,7 +22,10 @@ from timeball.client.messages import (
     STREAM_END,
     CheckpointView,
     ExecutionView,
+    JobCreated,
     MessageView,
+    NewJob,
+    RequestView,
     StreamEntry,
     split_result,
 )
@@ -88,31 +93,100 @@ def _short(value: Any) -> str:
     return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 1] + "…"
 
 
+def _message_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the arguments and options of `send` and `ask`."""
+    for decorate in (
+        option("--message-id", "An execution accepts each id once. Default: random."),
+        option("--queue", "With --by-key: the job's queue, if the key's scope is the queue."),
+        flag("--by-key", "EXECUTION is the idempotency key of its job."),
+        option("--value", "The message's value: JSON, @FILE, or @- for standard input."),
+        click.argument("name"),
+        click.argument("execution"),
+    ):
+        command = decorate(command)
+    return command
+
+
+def _message(execution: str, value: str | None, by_key: bool, **options: Any) -> dict[str, Any]:
+    """Return the keywords of `Client.send_message`."""
+    if options["queue"] and not by_key:
+        raise click.UsageError("--queue needs --by-key")
+    execution_id, key = (None, execution) if by_key else (execution, None)
+    decoded = None if value is None else read_json(value, "--value")
+    return {"execution_id": execution_id, "idempotency_key": key, "value": decoded, **options}
+
+
 @click.command()
-@click.argument("execution")
-@click.argument("name")
-@option("--value", "The message's value: JSON, @FILE, or @- for standard input.")
-@flag("--by-key", "EXECUTION is the idempotency key of its job.")
-@option("--queue", "With --by-key: the job's queue, if the key's scope is the queue.")
-@option("--message-id", "An execution accepts each id once. Default: random.")
+@_message_options
+@option(
+    "--or-start",
+    "With --by-key: the job to create if no unfinished one has the key, as for POST /v1/jobs. "
+    "JSON, @FILE, or @- for standard input.",
+)
 @with_client
-def send(
-    cli: CliContext, /, execution: str, name: str, value: str | None, by_key: bool, **options: Any
-) -> None:
+def send(cli: CliContext, /, or_start: str | None, **options: Any) -> None:
     """Send the message NAME to the execution with the id EXECUTION.
 
     The execution keeps the message until its task receives it.
     """
-    if options["queue"] and not by_key:
-        raise click.UsageError("--queue needs --by-key")
-    decoded = None if value is None else read_json(value, "--value")
-    execution_id, key = (None, execution) if by_key else (execution, None)
+    message = _message(**options)
+    if or_start is None:
+        cli.run(
+            lambda client: client.send_message(**message),
+            lambda sent: f"{'already sent' if sent.duplicate else 'sent'} to {sent.execution_id}",
+        )
+        return
+    job, message_id = _job_to_start(or_start, message), message["message_id"]
     cli.run(
-        lambda client: client.send_message(
-            execution_id, name, decoded, idempotency_key=key, **options
+        lambda client: client.send_or_start(
+            job, message["name"], message["value"], message_id=message_id
         ),
-        lambda sent: f"{'already sent' if sent.duplicate else 'sent'} to {sent.execution_id}",
+        _format_recipient,
     )
+
+
+def _job_to_start(text: str, message: dict[str, Any]) -> NewJob:
+    if message["idempotency_key"] is None:
+        raise click.UsageError("--or-start needs --by-key")
+    try:
+        job = msgspec.convert(read_json(text, "--or-start"), NewJob)
+    except msgspec.ValidationError as error:
+        raise click.UsageError(f"--or-start: {error}") from None
+    queue = message["queue"] or job.queue
+    return replace(job, idempotency_key=message["idempotency_key"], queue=queue)
+
+
+def _format_recipient(job: JobCreated) -> str:
+    if job.status == "duplicate":
+        return f"already sent to {job.execution_id}"
+    return f"sent to {job.execution_id}" + ("" if job.merged else ", which is new")
+
+
+@click.command()
+@_message_options
+@duration_option("--wait", "The longest wait for the reply. [default: 1m]")
+@with_client
+def ask(cli: CliContext, /, wait_ms: int | None, **options: Any) -> None:
+    """Send the request NAME to the execution with the id EXECUTION, and print its reply.
+
+    Exits with 1 if the task rejects the request, ends without a reply, or takes too long. A repeat
+    with the same --message-id gets the same reply.
+    """
+    from timeball.client.tasks.replies import ReplyTimeout, RequestFailed
+
+    message, limit_ms = _message(**options), 60_000 if wait_ms is None else wait_ms
+
+    async def request(client: Client) -> RequestView:
+        sent = await client.send_request(**message)
+        view = await client.wait_for_reply(sent.execution_id, sent.message_id, wait_ms=limit_ms)
+        if view.status == "pending":
+            text = str(ReplyTimeout(view.execution_id, view.message_id))
+            raise click.ClickException(text.replace("message_id=", "--message-id "))
+        if view.status != "replied":
+            raise click.ClickException(printable(str(RequestFailed(view))))
+        return view
+
+    cli.run(request, lambda view: printable(output.compact(view.result)))
 
 
 @click.command()

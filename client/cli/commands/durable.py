@@ -89,9 +89,27 @@ def sleep(name: str, duration: int | None, until: str | None) -> None:
 @durable.command()
 @click.argument("name")
 @duration_option("--timeout", "Exit with 65 if none arrives within this time.")
-def receive(name: str, timeout_ms: int | None) -> None:
+@flag("--request", "The sender waits for `timeball durable reply NAME`.")
+def receive(name: str, timeout_ms: int | None, request: bool) -> None:
     """Print the next message of this NAME. Suspend until there is one."""
-    _request(channel.Receive(name, timeout_ms))
+    _request(channel.Receive(name, timeout_ms, request))
+
+
+@durable.command()
+@click.argument("name")
+@option("--value", "The reply: JSON, @FILE, or @- for standard input.", default="null")
+@option("--error", "Reject the request with this text instead.")
+def reply(name: str, value: str, error: str | None) -> None:
+    """Reply to the request that `receive NAME --request` has printed last."""
+    _request(
+        channel.Respond(name, msgspec.json.encode(read_json(value, "--value")).decode(), error)
+    )
+
+
+@durable.command()
+def close_inbox() -> None:
+    """Stop accepting messages, so that the script can end. Exits with 1 if one is unread."""
+    _request(channel.CloseInbox())
 
 
 @durable.command()

@@ -37,6 +37,7 @@ def execution() -> None:
 execution.add_command(search)
 execution.add_command(export)
 execution.add_command(checkpoints.send)
+execution.add_command(checkpoints.ask)
 execution.add_command(checkpoints.end_sleep)
 execution.add_command(checkpoints.continue_execution)
 execution.add_command(pauses.pause)

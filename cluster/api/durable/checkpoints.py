@@ -12,7 +12,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 
 from timeball.client import messages
 from timeball.client.errors import (
@@ -61,6 +61,7 @@ from timeball.cluster.state.schema.durable import (
     Suspension,
     WriteStatus,
 )
+from timeball.cluster.state.schema.requests import AwaitedReply, RequestStatus
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
 from timeball.cluster.state.schema.streams import Append, Items, Shared
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -173,6 +174,7 @@ def _parse_write(
         raise InvalidRequest.at("streams", "allowed only for the kind 'call'")
     if item.awaited_id and item.kind != "call":
         raise InvalidRequest.at("awaited_id", "allowed only for the kind 'call'")
+    reply = _parse_reply(call, item)
     kind = _KINDS[item.kind]
     head = (*call.identity(item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
@@ -181,10 +183,11 @@ def _parse_write(
         return CheckpointWrite(*head, append=append), size
     call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
-        value = pack_at_level(call.services.state.level, item.value, "value")
+        given = item.value if item.error is None else asdict(item.error)
+        value = pack_at_level(call.services.state.level, given, "value")
         drop = _parse_drop(call, item)
         size += len(value) + (_names_bytes("drop", drop) if drop else 0)
-        return CheckpointWrite(*head, value, call_hash=call_hash, drop=drop), size
+        return CheckpointWrite(*head, value, message=reply, call_hash=call_hash, drop=drop), size
     if kind is CheckpointKind.CALL:
         execution = call.services.state.execution(head[0], head[1])
         if execution and execution.table and item.name in execution.table.checkpoints:
@@ -206,7 +209,7 @@ def _parse_write(
     field, delay_ms = ("delay_ms", item.delay_ms) if is_sleep else ("timeout_ms", item.timeout_ms)
     if (delay_ms is None) == (item.until_ms is None) and (is_sleep or delay_ms is not None):
         raise InvalidRequest.at(field, f"give either `{field}` or `until_ms`")
-    message = "" if is_sleep else item.message or item.name
+    message = "" if is_sleep else _parse_message(call, item)
     write = CheckpointWrite(
         *head,
         delay_ms=-1 if delay_ms is None else delay_ms,
@@ -215,6 +218,37 @@ def _parse_write(
         call_hash=call_hash,
     )
     return write, size + 4 * len(message)
+
+
+def _parse_reply(call: ApiCall, item: messages.CheckpointWrite) -> str:
+    """Return the `message` of a reply; "" for any other write."""
+    if item.reply_to is None:
+        if item.error is not None:
+            raise InvalidRequest.at("error", "allowed only with `reply_to`")
+        return ""
+    call.services.require_level(feature_levels.REQUESTS, "a reply")
+    if item.kind != "value" or (item.error is not None and item.value is not None):
+        raise InvalidRequest.at("reply_to", "needs the kind 'value', and `value` or `error`")
+    status = RequestStatus.REPLIED if item.error is None else RequestStatus.REJECTED
+    return f"{status.value}{item.reply_to}"
+
+
+def _parse_message(call: ApiCall, item: messages.CheckpointWrite) -> str:
+    """A wait for a reply names its execution, which the caller must be allowed to see."""
+    name = item.message or item.name
+    if name == messages.CLOSE_MESSAGE:
+        call.services.require_level(feature_levels.SEND_OR_START, "closing an inbox")
+    if not name.startswith(messages.REPLY_MESSAGE):
+        return name
+    call.services.require_level(feature_levels.REQUESTS, "a wait for a reply")
+    execution_id, _, message_id = name.removeprefix(messages.REPLY_MESSAGE).partition("/")
+    if not message_id:
+        raise InvalidRequest.at("message", "expected `$reply/EXECUTION_ID/MESSAGE_ID`")
+    waiter = call.services.state.execution(*call.identity(item.execution_id))
+    stored = waiter and waiter.table and waiter.table.checkpoints.get(item.name)
+    if stored and stored.message.startswith(messages.REPLY_MESSAGE):
+        return stored.message  # a poll, by which time that execution may have left memory
+    return AwaitedReply(*call.identity(execution_id), message_id).message
 
 
 def _parse_append(

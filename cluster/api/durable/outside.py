@@ -5,49 +5,61 @@ They send it a message, end its sleep, and list its checkpoints and unread messa
 
 from __future__ import annotations
 
-import hashlib
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound
-from timeball.client.messages.durable import RANDOM_ID_PREFIX
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    QueueDraining,
+)
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.durable.checkpoints import write_error
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.errors import MAY_BE_GONE, conflict_at, require_durable_tasks
+from timeball.cluster.api.endpoints.jobs import render_created
+from timeball.cluster.api.errors import (
+    MAY_BE_GONE,
+    conflict_at,
+    require_durable_tasks,
+)
+from timeball.cluster.api.keyed_messages import (
+    earlier_recipient,
+    earlier_start,
+    find_unfinished,
+    parse_send_or_start,
+    receipt_id_of,
+    start_error,
+)
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.durable import checkpoint_view, message_view
 from timeball.cluster.api.writes import Write, record_action
-from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.lookups import find_execution, not_found, required
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes, message_bytes
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus, Written
 from timeball.cluster.wire.ids import check_queue_name, encode_execution_id, execution_state
 from timeball.cluster.wire.query import CURSOR, LIMIT, Parameter, count_fitting, encode_cursor
 
 endpoints = Endpoints("durable tasks")
-
-MAX_EARLIER_JOBS: Final = 100
-"""How many finished jobs of a key are searched for a message that may be a repeat."""
-MAX_EARLIER_BYTES: Final = 16 * 1024 * 1024
 
 T = TypeVar("T")
 
@@ -62,15 +74,25 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     body=messages.NewMessage,
     parameters=(REQUEST_ID_HEADER,),  # accepted, but the message id identifies a repeat
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
-    problems=(NotFound, Conflict, LIMIT_REACHED),
+    problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
 async def send_message(call: ApiCall) -> messages.MessageSent:
+    return await deliver(call, call.body(), is_request=False)
+
+
+async def deliver(
+    call: ApiCall, body: messages.NewMessage, *, is_request: bool
+) -> messages.MessageSent:
+    """Store a message, unless it is a repeat."""
     services = call.services
-    body: messages.NewMessage = call.body()
     require_durable_tasks(services)
+    if body.job is not None:
+        return await _send_or_start(call, body)
+    if body.aliases:
+        raise InvalidRequest.at("aliases", "allowed only with `job`")
     value = pack_at_level(services.state.level, body.value, "value")
     message_id = body.message_id or uuid.uuid4().hex
-    receipt_id = _receipt_id(call, body)
+    receipt_id = receipt_id_of(call, body, is_request)
     if (first := _first_recipient(call, receipt_id)) is not None:
         return _sent(call, first, message_id, duplicate=True)
     try:
@@ -78,7 +100,7 @@ async def send_message(call: ApiCall) -> messages.MessageSent:
     except NotFound:
         await services.confirm_current()
         execution = await _recipient(call, body)
-    if (earlier := await _earlier_recipient(call, body)) is not None:
+    if (earlier := await earlier_recipient(call, body)) is not None:
         return _sent(call, _id_of(earlier), message_id, duplicate=True)
     job, execution_id = execution.job, _id_of(execution)
     if job.options.workflow is not None:
@@ -98,6 +120,9 @@ async def send_message(call: ApiCall) -> messages.MessageSent:
         execution = await require_execution(call, execution_id)
         is_repeat = execution.table is not None and execution.table.has_message(message_id)
         status = WriteStatus.DUPLICATE if is_repeat else WriteStatus.FINISHED
+    is_closed = execution.table is not None and execution.table.is_closed
+    if status is WriteStatus.FINISHED and is_closed and execution.state not in TERMINAL:
+        raise Conflict(f"execution {execution_id} has closed its inbox, and is about to end")
     if status is WriteStatus.FINISHED:
         raise _ended(execution, "it receives no more messages")
     if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
@@ -106,6 +131,17 @@ async def send_message(call: ApiCall) -> messages.MessageSent:
         await record_action(call, execution_id, "sendMessage")
     execution_id = _first_recipient(call, receipt_id) or execution_id
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
+
+
+async def _send_or_start(call: ApiCall, body: messages.NewMessage) -> messages.MessageSent:
+    operation, parsed = parse_send_or_start(call, body)
+    result = await earlier_start(call, body) or await call.propose(operation)
+    if isinstance(result, Written) or not result.job:
+        raise start_error(call, result, parsed)
+    created = render_created(call, result, False, parsed.warnings)
+    is_repeat = result.status is CreateStatus.DUPLICATE
+    sent = _sent(call, created.execution_id, operation.message_id, duplicate=is_repeat)
+    return replace(sent, job=created)
 
 
 def _sent(
@@ -119,14 +155,6 @@ def _sent(
     )
 
 
-def _receipt_id(call: ApiCall, body: messages.NewMessage) -> str:
-    """Return the id of a send's receipt, or "". Only a key can name another job in a repeat."""
-    if not (body.idempotency_key and body.message_id):
-        return ""
-    address = msgspec.msgpack.encode((body.queue, body.idempotency_key, body.message_id))
-    return call.scoped(f"message\n{hashlib.blake2b(address, digest_size=16).hexdigest()}")
-
-
 def _first_recipient(call: ApiCall, receipt_id: str) -> str | None:
     """Return the execution that a receipt names."""
     recorded = call.services.state.receipt(receipt_id) if receipt_id else None
@@ -134,48 +162,6 @@ def _first_recipient(call: ApiCall, receipt_id: str) -> str | None:
         return None
     job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
     return encode_execution_id(str(job_id), nominal_ms)
-
-
-async def _earlier_recipient(call: ApiCall, body: messages.NewMessage) -> Execution | None:
-    """Find an execution with the message's key that already has the message.
-
-    An application may repeat a send after its receipt has expired. A client repeats a random id
-    only in its own retries, so that needs no search.
-    """
-    key, message_id = body.idempotency_key, body.message_id
-    if key is None or message_id is None or message_id.startswith(RANDOM_ID_PREFIX):
-        return None
-    wanted = Filter(queue=body.queue, idempotency_key=key, scope=call.patterns)
-    for search in (_unfinished, _finished):
-        for execution in await search(call, wanted):
-            if execution.table is not None and execution.table.has_message(message_id):
-                return execution
-    return None
-
-
-async def _unfinished(call: ApiCall, wanted: Filter) -> list[Execution]:
-    found, after = await memory.search_unfinished(call, wanted, "unfinished", None, 100)
-    while after is not None:
-        more, after = await memory.search_unfinished(call, wanted, "unfinished", after, 100)
-        found += more
-    return found
-
-
-async def _finished(call: ApiCall, wanted: Filter) -> list[Execution]:
-    """Return the latest matches, from memory if the archive fails: it must not stop messages."""
-    archive, after = call.services.archive, None
-    found: list[Execution] = []
-    with suppress(ArchiveUnavailable):
-        while True:
-            page = await archive.search(wanted, after, MAX_EARLIER_JOBS - len(found))
-            found += [one.execution for one in page.items]
-            if (after := page.next_after) is None or len(found) >= MAX_EARLIER_JOBS:
-                break
-            if sum(map(kept_bytes, found)) >= MAX_EARLIER_BYTES:
-                break
-        if archive.status().state == "complete":
-            return found
-    return found + (await memory.search_finished(call, wanted, None, MAX_EARLIER_JOBS))[0]
 
 
 async def _recipient(call: ApiCall, body: messages.NewMessage) -> Execution:
@@ -220,7 +206,7 @@ async def _latest_with(call: ApiCall, key: str, queue: str | None) -> Execution 
     A durable execution may run for much longer than its key is held.
     """
     wanted = Filter(queue=queue, idempotency_key=key, scope=call.patterns)
-    found = await _unfinished(call, wanted)
+    found = await find_unfinished(call, wanted)
     if len(queues := sorted({one.job.queue for one in found})) > 1:
         detail = f"jobs in {queues[0]!r} and {queues[1]!r} have this key: name the queue"
         raise conflict_at("queue", detail)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 from timeball.client import messages
@@ -19,6 +20,7 @@ from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.endpoints.workflows import parse_workflow
 from timeball.cluster.api.errors import BEYOND_LIMITS, change_error, create_error, refusal_error
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.keyed_messages import earlier_start, parse_send_or_start, start_error
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.problems import cluster_full
@@ -33,13 +35,20 @@ from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.outbox import SCHEDULE_ROW, NamedChange, RowReceipt
-from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.schema.results import Changed, ChangeStatus, Written
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.wire.ids import decode_workflow_id, encode_workflow_id
 
 endpoints = Endpoints("outbox")
 
 _ParsedChange = tuple[NamedChange, operations.NewJob | None]
+
+
+@dataclass
+class _ParsedMessage:
+    send: operations.SendOrStart
+    parsed: ParsedJob
+
 
 _ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded, PermissionDenied)
 _ROWS_FULL = (
@@ -90,6 +99,13 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
                 after = _previous_submit(latest, row.key, outcome.job)
                 send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
                 proposed[place] = services.propose(send)
+            elif isinstance(outcome, _ParsedMessage):
+                jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
+                after, latest[name] = latest.get(name, ""), row.key
+                send = operations.SendRow(
+                    row.key, body.seen_index, after=after, message=outcome.send
+                )
+                proposed[place] = services.propose(send)
             elif isinstance(outcome, operations.CreateWorkflow):
                 send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
                 proposed[place] = services.propose(send)
@@ -137,17 +153,22 @@ def _require_scope(call: ApiCall, rows: list[messages.OutboxRow]) -> None:
             for job in (
                 row.job,
                 row.schedule,
+                row.message and row.message.job,
                 *(row.workflow.steps.values() if row.workflow else ()),
             ):
                 if job is not None:
                     call.scope.require(job.queue, f"rows[{place}].")
 
 
-async def _parse(
-    call: ApiCall, row: messages.OutboxRow
-) -> ParsedJob | operations.CreateWorkflow | WorkflowResult | _ParsedChange:
-    if sum(each is not None for each in (row.job, row.workflow, row.schedule)) != 1:
-        raise InvalidRequest.at("job", "a row has one of `job`, `workflow` and `schedule`")
+async def _parse(call: ApiCall, row: messages.OutboxRow) -> object:
+    """Return what to propose for a row, or its outcome if that is known."""
+    if sum(each is not None for each in (row.job, row.workflow, row.schedule, row.message)) != 1:
+        raise InvalidRequest.at("job", "a row has one of `job`, `workflow`, `schedule`, `message`")
+    if row.message is not None:
+        message = _ParsedMessage(*parse_send_or_start(call, row.message))
+        if (earlier := await earlier_start(call, row.message)) is None:
+            return message
+        return RowReceipt(row.key, earlier.job, int(earlier.status), earlier.nominal_ms)
     if row.schedule is not None:
         return await _parse_change(call, row.schedule)
     if row.workflow is not None:
@@ -212,6 +233,8 @@ def _render(
             error = cluster_full(_ROWS_FULL)
         case Created():
             error = create_error(services, outcome, "", parsed.over if parsed else None)
+        case Written() if parsed:
+            error = start_error(call, outcome, parsed)
         case TimeballError():
             error = outcome
         case _:

@@ -22,6 +22,7 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.streams import Streams
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema.durable import (
     Awaited,
@@ -29,6 +30,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointStatus,
 )
+from timeball.cluster.state.schema.requests import KEPT_PREFIX, reply_in
 from timeball.cluster.state.schema.streams import Chunk
 from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
@@ -71,7 +73,8 @@ def delivered_table(
     checkpoints = [
         worker_checkpoint(execution, one, form, _remaining_ms(one, now_ms), caller)
         for one in table.checkpoints.values()
-        if caller is None or caller.may_resume(execution, one)
+        if not one.name.startswith(KEPT_PREFIX)
+        and (caller is None or caller.may_resume(execution, one))
     ]
     written = () if table.streams is None else tuple(table.streams.written())
     digests = () if table.streams is None else _digests(table.streams, written)
@@ -122,11 +125,12 @@ def worker_checkpoint(
     caller: Caller | None = None,
 ) -> messages.Checkpoint:
     """Render a checkpoint for a worker, with its value exactly as it was sent."""
+    reply = reply_in(checkpoint.message) if checkpoint.kind is CheckpointKind.VALUE else None
     return messages.Checkpoint(
         checkpoint.name,
         KIND_NAMES[checkpoint.kind],
         _STATUS_NAMES[checkpoint.status],
-        render_value(checkpoint.value, form),
+        None if reply else render_value(checkpoint.value, form),
         remaining_ms,
         checkpoint.message,
         _child_id(checkpoint),
@@ -134,6 +138,7 @@ def worker_checkpoint(
         checkpoint.call_hash,
         checkpoint.end_ms,
         acquisition=_acquisition(caller, checkpoint),
+        message_id=reply[1] if reply else checkpoint.message_id,
     )
 
 
@@ -279,9 +284,12 @@ def warnings_of(execution: Execution) -> tuple[str, ...]:
     unread = _listed(table.unread_names)
     if execution.state is ExecutionState.SUCCEEDED:
         return (*table.warnings, f"the task ended without receiving the message {unread}")
+    if execution.state in TERMINAL:
+        remedy = "replay it" if execution.state is ExecutionState.DEAD else "send it to another job"
+        return (*table.warnings, f"the job ended before it received the message {unread}: {remedy}")
     calls = (name for name in table.waiting_for if not name.startswith("$"))  # not a worker's own
     awaited = (table.checkpoints[name].message for name in calls)
-    if names := _listed(dict.fromkeys(filter(None, awaited))):
+    if names := _listed(dict.fromkeys(name for name in awaited if name and name[0] != "$")):
         warning = (
             f"nothing receives the message {unread} yet, because the task waits for {names}; if"
             " that is the same message under another name, send it again with this name"

@@ -94,6 +94,8 @@ def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
 def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
     """When an execution is due by the corrected time; its attempts are not corrected yet."""
     job, recurrence = execution.job, execution.job.recurrence
+    if execution.suspended and not execution.token:
+        return execution.due_ms  # it waits for the job that had its key
     if not execution.token:
         if recurrence is not None and execution.nominal_ms in recurrence.asked:
             return now_ms  # a trigger or a backfill

@@ -44,7 +44,7 @@ class RequestStatus(enum.Enum):
 _STORED: Final = {status.value: status for status in RequestStatus if status.value[0] == "$"}
 
 
-class Awaited(NamedTuple):
+class AwaitedReply(NamedTuple):
     """What a receive waits for: a reply or, without a `message_id`, the end of the execution."""
 
     job: int
@@ -57,10 +57,10 @@ class Awaited(NamedTuple):
         return f"{AWAITS_PREFIX}{self.job}/{self.nominal_ms}/{self.message_id}"
 
 
-def awaited_by(message: str) -> Awaited | None:
-    """Undo `Awaited.message`; None for any other text."""
+def awaited_by(message: str) -> AwaitedReply | None:
+    """Undo `AwaitedReply.message`; None for any other text."""
     found = _awaited(message)
-    return None if found is None else Awaited(int(found[1]), int(found[2]), found[3])
+    return None if found is None else AwaitedReply(int(found[1]), int(found[2]), found[3])
 
 
 def reply_in(message: str) -> tuple[RequestStatus, str] | None:

@@ -312,7 +312,9 @@ class Fuzzed:
                 case.body |= {"filter": {"queue": "unused"}, "to_queue": to_queue}
             if case.path.startswith("/v1/notification-rules"):
                 case.body |= RULE | {"ui_url": "", "include_output": False}
-            if case.path == "/v1/messages":
+            if case.path.endswith("/reply"):
+                case.query = {"message_id": "m"}
+            if case.path in ("/v1/messages", "/v1/requests"):
                 case.body = {"name": "m", "execution_id": next(self.held)["execution_id"]}
             if case.path.endswith("/continue"):
                 hold, case.body = next(self.held), {}

@@ -12,6 +12,7 @@ from timeball.client.cli import main
 from timeball.client.messages import (
     CheckpointWrite,
     NewStep,
+    ReplyError,
     StreamAppend,
     StreamItem,
     Success,
@@ -187,3 +188,23 @@ def test_cli_submits_a_job_with_a_deadline_and_pauses_it(cli):
     assert re.search("deadline:? +2h", cli("job", "get", job, "--consistency", "strong"))
     cli("job", "cancel", job)
     assert "has ended" in cli("execution", "pause", run, exit_code=1)
+
+
+def test_cli_starts_a_job_with_a_message_and_prints_replies(urls, cli):
+    to_key = ("--by-key", "cli-asked", "withdraw", "--value", "5", "--message-id")
+    start = ("--or-start", '{"queue": "cli-asked"}')
+    assert cli("execution", "send", *to_key, "a", *start).endswith(", which is new\n")
+    assert cli("execution", "send", *to_key, "a", *start).startswith("already sent")
+    late = cli("execution", "ask", *to_key, "b", "--wait", "0s", exit_code=1)
+    assert "ask again with --message-id 'b'" in late
+    with SyncClient(urls) as client:
+        [held] = client.claim(worker="w", queue="cli-asked", wait_ms=20_000).executions
+        hold = held.execution_id, held.token
+        client.write_checkpoints(
+            [
+                CheckpointWrite(*hold, "yes", value={"left": 2}, reply_to="a"),
+                CheckpointWrite(*hold, "no", reply_to="b", error=ReplyError("Empty", "no money")),
+            ]
+        )
+    assert cli("execution", "ask", *to_key, "a") == '{"left":2}\n'
+    assert "Empty: no money" in cli("execution", "ask", *to_key, "b", exit_code=1)

@@ -219,3 +219,13 @@ async def test_a_script_takes_a_patch_and_waits_for_another_job(running):
     async with running(source) as script:
         assert (await script.stops()).state == "succeeded"
         assert await script.stored() == {"other": None, "code": "65\n"}
+
+
+async def test_a_script_replies_to_a_request_and_closes_its_inbox(running):
+    source = """n=$(timeball durable receive double --request)
+    timeball durable reply double --value $((2 * n))
+    timeball durable close-inbox && echo closed"""
+    async with running(source) as script:
+        sent = await script.client.send_request(script.id, "double", 4)
+        assert (await script.client.wait_for_reply(script.id, sent.message_id)).result == 8
+        assert (await script.client.wait(script.id)).result == "closed"

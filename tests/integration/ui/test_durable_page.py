@@ -1,5 +1,6 @@
 """The page of a durable execution: its waits, checkpoints and messages, and who may act on them."""
 
+import asyncio
 import re
 
 import pytest
@@ -235,3 +236,28 @@ async def test_an_operator_pauses_finds_and_resumes_an_execution(open_tab, clust
     await tab.click("Resume")
     await tab.shows("Resumed.")
     assert (await client.execution(run)).paused is None
+
+
+async def test_an_operator_starts_a_job_with_a_message_and_asks_it(admin, client):
+    await admin.go("executions")
+    await admin.click("Run a task")
+    dialog = admin.page.get_by_role("dialog")
+    await dialog.get_by_text("Send or start").click()
+    entries = {"Task": "account", "Queue": "asked", "Key": "ann", "Message name": "open"}
+    for label, text in entries.items():
+        await dialog.get_by_label(label, exact=True).fill(text)
+    await admin.click("Submit job")
+    await admin.click("Ask")
+    await dialog.get_by_label("Name").fill("balance")
+    await admin.click("Send request")
+
+    [held] = (await client.claim(worker="w", queue="asked", wait_ms=20_000)).executions
+    hold = held.execution_id, held.token
+    receives = [CheckpointWrite(*hold, name, "receive") for name in ("open", "balance")]
+    async with asyncio.timeout(60):
+        while not (written := await client.write_checkpoints(receives))[1].checkpoint.message_id:
+            pass  # each write waits for its commit
+    assert written[0].checkpoint.status == "done"
+    request_id = written[1].checkpoint.message_id
+    await client.write_checkpoints([CheckpointWrite(*hold, "r", value=MARKUP, reply_to=request_id)])
+    await expect(admin.page.get_by_role("dialog", name="Reply to balance")).to_contain_text(MARKUP)

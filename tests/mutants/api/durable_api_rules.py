@@ -16,7 +16,7 @@ RULES = (
     Mutant(
         "message-repeat-after-archiving",
         "A repeated message is a duplicate, also when only the archive has its execution.",
-        f"{API}/outside.py::send_message",
+        f"{API}/outside.py::deliver",
         "execution.table.has_message(message_id)",
         "False",
         ["test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_message"],
@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "resent-message-reaches-the-next-job",
         "A message that an earlier job of its key has got is a duplicate.",
-        f"{API}/outside.py::_earlier_recipient",
+        "cluster/api/keyed_messages.py::earlier_recipient",
         "execution.table.has_message(message_id)",
         "False",
         ["test_a_resent_message_does_not_reach_the_next_holder_of_its_key"],

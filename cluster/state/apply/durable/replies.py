@@ -16,7 +16,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointStatus,
 )
-from timeball.cluster.state.schema.requests import Awaited
+from timeball.cluster.state.schema.requests import AwaitedReply
 from timeball.cluster.state.store import Store
 
 PREDECESSOR: Final = "$predecessor"
@@ -53,7 +53,7 @@ def _resume(store: Store, waiter: Execution) -> None:
 
 def start_after(store: Store, successor: Execution, predecessor: Execution) -> None:
     """Suspend a new execution until another has ended."""
-    awaited = Awaited(predecessor.job.id, predecessor.nominal_ms)
+    awaited = AwaitedReply(predecessor.job.id, predecessor.nominal_ms)
     head = PREDECESSOR, CheckpointKind.RECEIVE, CheckpointStatus.PENDING
     tables.add(store, successor, Checkpoint(*head, store.log_time_ms, message=awaited.message))
     tables.table_of(store, successor).has_suspended = True

@@ -1,15 +1,15 @@
 /** Pauses an execution, cancels its job, runs it again, sends it a message or ends its sleep. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
-import { field, jsonField } from "../../components/forms.js";
+import { field } from "../../components/forms.js";
 import { path, send, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
-import { parseVerbatim } from "../../lib/json.js";
 import { href, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { moveDialog } from "../versions.js";
+import { askDialog, sendDialog } from "./messages.js";
 
 /** @type {Record<Exclude<Api.Replayed["status"], "replayed">, string>} */
 const NOT_REPLAYED = {
@@ -35,6 +35,7 @@ export function executionControls(execution, job) {
     const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
     return [
       can("submit") && durable && dialogButton("Send message", "", () => sendDialog(id, waits)),
+      can("submit") && durable && dialogButton("Ask", "", () => askDialog(id, waits)),
       waits.some(({ kind, limits }) => (kind === "sleep" && !limits) || kind === "snooze") &&
         endSleepButton(id),
       possible && pauseButton(execution),
@@ -137,30 +138,6 @@ export function endSleepButton(id, name) {
       formDialog({ title, confirm: "End now", submit }, content),
     )
   );
-}
-
-/**
- * @param {string} id
- * @param {readonly Api.Wait[]} waits
- */
-function sendDialog(id, waits) {
-  // With one id, the form sends one message however often it is submitted.
-  const messageId = crypto.getRandomValues(new Uint32Array(4)).join("-");
-  /** @param {Record<string, string>} values */
-  async function submit({ name, value }) {
-    const body = { execution_id: id, name, value: parseVerbatim(value), message_id: messageId };
-    /** @type {Api.MessageSent} */
-    const { duplicate } = await send("POST", "v1/messages", body);
-    return duplicate
-      ? "An earlier attempt sent it, with the values that the form had then."
-      : "Sent the message.";
-  }
-  const hint =
-    'JSON, such as {"by": "ann"} or "text". The execution keeps it until its task receives it.';
-  return formDialog({ title: "Send a message", confirm: "Send", submit }, [
-    field("Name", "name", waits.find((wait) => wait.message)?.message, { required: true }),
-    jsonField("Value", "value", "null", { hint, rows: 6, object: false }),
-  ]);
 }
 
 /** @param {Api.ExecutionView} execution */

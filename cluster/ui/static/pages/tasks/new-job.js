@@ -11,6 +11,7 @@ import { usePoll } from "../../lib/polling.js";
 import { href, navigate } from "../../lib/router.js";
 import { now } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
+import { newMessageId } from "../executions/messages.js";
 import { OWNER_TAG } from "../schedules/controls.js";
 import { djangoCall, maskedArguments, sensitiveNames } from "./arguments.js";
 
@@ -197,8 +198,20 @@ export function TaskFields() {
 
 export function runTaskDialog() {
   const send = sendingOnce();
+  const messageId = newMessageId();
+  /** @param {Record<string, string>} values */
+  async function sendOrStart(values) {
+    const { key: idempotency_key, message: name, message_value: value } = values;
+    if (!idempotency_key || !name) throw new Error("Enter both a key and a message name.");
+    const message = { idempotency_key, name, value: parseVerbatim(value), message_id: messageId };
+    /** @type {Api.MessageSent} */
+    const sent = await send("POST", "v1/messages", { ...message, job: await jobOf(values) });
+    navigate(href("executions", sent.execution_id));
+    return sent.job?.merged ? "Sent the message to the key's job." : "Submitted a new job.";
+  }
   /** @param {Record<string, string>} values */
   async function submit(values) {
+    if (values.key || values.message) return sendOrStart(values);
     /** @type {Api.JobCreated} */
     const created = await send("POST", "v1/jobs", await jobOf(values));
     navigate(href("executions", created.execution_id));
@@ -206,6 +219,12 @@ export function runTaskDialog() {
   }
   return formDialog(
     { title: "Run a task", confirm: "Submit job", submit },
-    html`<${TaskFields} />`,
+    html`<${TaskFields} />
+      <details class="field">
+        <summary>Send or start</summary>
+        <p>The message goes to the unfinished job that has this key, or else to a new one.</p>
+        <div class="pair">${field("Key", "key", "")} ${field("Message name", "message", "")}</div>
+        ${jsonField("Message value", "message_value", "null", { rows: 3, object: false })}
+      </details>`,
   );
 }

@@ -20,6 +20,7 @@ GRANTED = {
     "holdLimit|declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|(pause|resume|continue)Execution"
+    "|sendRequest|getReply"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
@@ -31,7 +32,7 @@ GRANTED = {
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
-    "|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
+    "|getReply|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }

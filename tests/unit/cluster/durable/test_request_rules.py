@@ -1,0 +1,155 @@
+"""Replies, closed inboxes and send-or-start in the state machine."""
+
+import pytest
+from msgspec.structs import replace
+
+from support.workflows.durable_driver import identity
+from support.workflows.state_driver import JOB
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.model.requests import status_of
+from timeball.cluster.state.schema import durable
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import KeyRule
+from timeball.cluster.state.schema.durable import CheckpointStatus, WriteStatus
+from timeball.cluster.state.schema.requests import (
+    CLOSE,
+    IS_CLOSED,
+    IS_OPEN,
+    AwaitedReply,
+    RequestStatus,
+)
+from timeball.cluster.state.schema.settings import QueueChange
+
+KEYED = replace(JOB, idempotency_key="k", key_rule=KeyRule(until_ended=True))
+
+
+def send_or_start(driver, message_id, value=b"\x01", **job):
+    return driver.apply(op.SendOrStart(replace(KEYED, **job), "m", message_id, value, message_id))
+
+
+def recipient(driver, message_id, **job):
+    created = send_or_start(driver, message_id, **job)
+    return driver.machine.execution(created.job, created.nominal_ms)
+
+
+def closed(driver):
+    run = recipient(driver, "first")
+    driver.receive(run, "first")
+    assert driver.receive(run, "close", CLOSE).checkpoint.value == IS_CLOSED
+    return run
+
+
+def asking(driver):
+    asked, asker = driver.submit(), driver.submit()
+    driver.send(asked, "a")
+    driver.receive(asked, "request")
+    driver.receive(asker, "wait", AwaitedReply(*identity(asked), "a").message)
+    return asked, asker
+
+
+@pytest.mark.parametrize("end", ["reply", "complete", "fail", "restart"])
+@pytest.mark.parametrize("is_suspended", [True, False])
+def test_asker_resumes_with_any_outcome_also_on_a_node_that_has_restarted(
+    driver, end, is_suspended
+):
+    asked, asker = asking(driver)
+    if is_suspended:
+        driver.suspend(asker, "wait")
+    driver.reload()
+    asked, asker = (driver.machine.execution(*identity(one)) for one in (asked, asker))
+    driver.write(asked, "other", value=b"\x01", message="$replied/b")
+    assert asker.table.checkpoints["wait"].status is CheckpointStatus.PENDING
+    if end == "reply":
+        driver.write(asked, "reply", value=b"\x01", message="$replied/a")
+    elif end == "restart":
+        driver.suspend(asked, restart=b"\xc0")
+    else:
+        getattr(driver, end)(asked)
+    if not is_suspended:
+        driver.suspend(asker, "wait")
+    assert asker.table.checkpoints["wait"].status is CheckpointStatus.DONE
+    assert driver.can_claim(asker)
+    assert not driver.machine._store.durable.awaiting
+
+
+def test_replay_from_a_checkpoint_takes_its_reply_back(driver):
+    asked, _ = asking(driver)
+    driver.write(asked, "reply", value=b"\x01", message="$replied/a")
+    driver.fail(asked)
+    assert status_of(asked, "a") is RequestStatus.REPLIED
+    driver.replay(asked, from_checkpoint="reply")
+    assert status_of(asked, "a") is RequestStatus.PENDING
+
+
+def test_inbox_closes_only_when_it_is_empty_and_then_refuses_messages(driver):
+    run = driver.submit()
+    driver.send(run, "a")
+    assert driver.receive(run, "close", CLOSE).checkpoint.value == IS_OPEN
+    driver.receive(run, "a")
+    assert driver.receive(run, "close#2", CLOSE).checkpoint.value == IS_CLOSED
+    assert driver.send(run, "b").status is WriteStatus.FINISHED
+    assert driver.send(run, "a").status is WriteStatus.DUPLICATE
+
+
+@pytest.mark.parametrize("end", ["complete", "fail"])
+def test_successor_waits_for_the_closed_job_through_a_snapshot_and_a_time_repair(driver, end):
+    first = closed(driver)
+    second = recipient(driver, "second")
+    driver.reload()
+    driver.apply(op.RewindLogTime(driver.machine.log_time_ms - 1_000))
+    first, second = (driver.machine.execution(*identity(one)) for one in (first, second))
+    assert recipient(driver, "third") is second
+    assert second.due_ms == durable.FOREVER_MS
+    getattr(driver, end)(first)
+    assert (second.table.checkpoints, second.table.unread) == ({}, 2)
+    assert driver.can_claim(second)
+
+
+def test_successor_does_not_start_before_its_own_delay(driver):
+    first = closed(driver)
+    second = recipient(driver, "second", delay_ms=60_000)
+    driver.complete(first)
+    assert second.due_ms == second.nominal_ms > driver.machine.log_time_ms
+
+
+def test_repeat_after_the_end_of_its_job_starts_nothing(driver):
+    first = closed(driver)
+    driver.complete(first)
+    repeat = send_or_start(driver, "first")
+    assert (repeat.status, repeat.job) == (CreateStatus.DUPLICATE, first.job.id)
+
+
+def test_without_room_for_its_message_no_job_is_created_and_the_key_stays(driver):
+    first = closed(driver)
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_bytes=50_000)))
+    assert send_or_start(driver, "large", bytes(60_000)).status is CreateStatus.OVER_QUOTA
+    assert driver.machine.queues["q"].jobs == 1
+    assert recipient(driver, "large").suspended
+    assert first.state is not ExecutionState.SUCCEEDED
+
+
+def test_full_inbox_refuses_the_message_until_there_is_room(driver, monkeypatch):
+    monkeypatch.setattr(durable, "MAX_UNREAD_MESSAGES", 1)
+    run = recipient(driver, "a")
+    assert send_or_start(driver, "b").status is WriteStatus.MAILBOX_FULL
+    driver.receive(run, "a")
+    assert send_or_start(driver, "b").status is CreateStatus.MERGED
+
+
+def test_key_with_a_window_is_kept_to_the_end_and_counts_again_after_a_later_job(driver):
+    windowed = {"idempotency_key": "k", "key_rule": KeyRule(window_ms=60_000)}
+    first = driver.submit(**windowed)
+    assert recipient(driver, "a") is first
+    assert driver.machine.keys.held == 1
+    driver.complete(first)
+    second = recipient(driver, "b")
+    driver.reload()
+    driver.complete(driver.machine.execution(*identity(second)))
+    assert identity(driver.submit(**windowed)) == identity(first)
+
+
+def test_key_of_another_queue_is_refused_and_either_scope_counts_in_its_own(driver):
+    run = recipient(driver, "a")
+    assert send_or_start(driver, "b", queue="other").status is CreateStatus.KEY_REUSED
+    assert recipient(driver, "c", key_rule=KeyRule(within_queue=True, until_ended=True)) is run
