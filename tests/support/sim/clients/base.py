@@ -475,6 +475,8 @@ class Worker(Client):
         rng = self.rng
         lease_s = delivery.lease_ms / 1000
         roll = rng.random() if rng.random() < self._misbehaviour_rate() else 1.0
+        if self.around.limit_uses.is_on and not self.around.honest and delivery.token % 7 == 0:
+            roll = 0.9  # only a release gives a share back
         await asyncio.sleep(rng.choice([0.0, 0.002, 0.05, 0.2]))
         if roll < 0.15:
             return  # abandons the execution
