@@ -386,7 +386,7 @@ def _render_write(
         problem = Conflict(messages.CANNOT_LOAD).problem()
         return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
     form = call.request.response_format
-    checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms)
+    checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms, call)
     result = messages.CheckpointResult(
         shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
     )

@@ -1,0 +1,20 @@
+"""Plain tasks acquire, settle and hold named limits from a thread and from a process."""
+
+from datetime import timedelta
+
+from support.tasks import limited
+from timeball.client import Client, RateLimit, Worker, task
+
+
+async def test_a_plain_task_waits_for_its_own_hold_and_pays_once(shared_cluster):
+    tasks = {"a": task(limited.ask, queue="limited-steps"), "b": limited.ask_in_a_process}
+    async with Client(shared_cluster.urls) as client:
+        rate = RateLimit(executions=100, per=timedelta(hours=1))
+        await client.set_limit("step-quota", rate_limit=rate)
+        async with Worker(client, tasks=list(tasks.values())):
+            jobs = {key: await each.submit(client, key) for key, each in tasks.items()}
+            for key, job in jobs.items():
+                first, second = await job.result(wait_ms=30_000)
+                assert second - first >= 0.39
+                view = await client.limit("step-quota", key=key, consistency="strong")
+                assert view.used == 8
