@@ -101,14 +101,14 @@ async def test_jobs_of_one_key_keep_their_order_across_tasks(world):
 
 async def test_cheap_jobs_do_not_starve_a_costly_one(world):
     await declare(world, rate=RateLimit(10, 1_000, 10))
-    await world.create(*[job(api(), task="cheap")] * 10)
-    await work(world, 50)
-    (costly,) = await world.create(job(api(9), queue="other"))
-    ran = []
-    for _ in range(12):  # each would fit as it arrives
+    await world.create(job(api(5), task="cheap"))
+    await world.claim()
+    costly = await world.create(job(api(9), queue="other"))
+    claim = world.start_claim("other")
+    for _ in range(5):  # each would fit as it arrives, and use up what has drained
         await world.create(job(api(), task="cheap"))
-        ran += await work(world, 100, ("q", "other"), 100)
-    assert costly in [name for _, name in ran]
+        await work(world, 100, step_ms=100)
+    assert names(claim.result()) == costly
 
 
 async def test_keys_take_turns_at_a_limit_that_they_share(world):
