@@ -24,6 +24,7 @@ if __name__ == "__main__":
 from msgspec.structs import replace
 
 from support.sim import limit_uses, run, store
+from support.sim.checks.tasks import Step as ProgramStep
 from support.sim.clients import (
     deploys,
     durable,
@@ -31,6 +32,7 @@ from support.sim.clients import (
     members,
     named_limits,
     reader,
+    related_runs,
     stored_values,
     tasks,
     timekeeper,
@@ -164,6 +166,16 @@ RETRIES = Scenario(
 DEATHS = Scenario(8, patches=[misbehaving(1.0)], workers=3, submitters=6, notifications=True)
 SMALL_BUFFER = Scenario(
     4, workers=1, submitters=3, archive=True, limits=Limits(keep_finished=0, archive_buffer_bytes=1)
+)
+RELATED_RUNS = Scenario(
+    6,
+    patches=[
+        (tasks, "WAVES", (lambda *_: [ProgramStep("value", 10), ProgramStep("wait for")],)),
+        (related_runs, "PAUSE_S", 0.5),
+        (tasks, "STALL_S", 8.0),
+        (run, "SETTLE_S", 5.0),
+    ],
+    real_worker=True,
 )
 FULL_BUDGET = Scenario(
     3,
@@ -333,6 +345,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "progress-renews-nothing": (STEPS, {"renewal"}),
     "last-progress-is-dropped": (CALLS, {"annotation"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
+    "continuation-lacks-a-checkpoint": (RELATED_RUNS, {"task_continued"}),
+    "waiters-get-no-outcome": (RELATED_RUNS, {"task_stuck"}),
     "index-reads-a-deleted-job": (SEARCHES, {"derived"}),
     "failed-view-halts-the-node": (SEARCHES, {"halt"}),
     "index-misses-changes": (RETRIES, {"search"}),

@@ -9,10 +9,11 @@ from unittest import mock
 from msgspec.structs import replace
 
 from timeball.client.durable.batch_writer import CheckpointWriter
+from timeball.cluster.api.durable import continuations
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.state.apply import checkpoints, children, jobs
-from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.apply.durable import tables, waiters
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -137,6 +138,17 @@ def _full_budget_deadlocks() -> list[Patch]:
     ]
 
 
+def _continuation_lacks_a_checkpoint() -> list[Patch]:
+    """The new job gets only the worker's own checkpoints, so its steps run again."""
+    build = continuations.continued_table
+
+    async def shortened(*arguments: Any) -> Any:
+        table = await build(*arguments)
+        return replace(table, checkpoints=table.checkpoints[:1])
+
+    return [(continuations, "continued_table", shortened)]
+
+
 DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "last-checkpoint-write-wins": _last_write_wins,
     "delivery-lacks-a-checkpoint": _delivery_lacks_a_checkpoint,
@@ -150,6 +162,8 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],
     "call-creates-two-children": _call_creates_two_children,
     "full-budget-deadlocks": _full_budget_deadlocks,
+    "continuation-lacks-a-checkpoint": _continuation_lacks_a_checkpoint,
+    "waiters-get-no-outcome": lambda: [(waiters, "_deliver", lambda *_: None)],
     "pause-withholds-nothing": lambda: [(Execution, "is_paused", False)],
     "deadline-needs-a-claim": lambda: [(DeadlineTimer, "next_ms", lambda _: None)],
 }

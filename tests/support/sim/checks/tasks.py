@@ -13,6 +13,7 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.durable import CheckpointKind
 from timeball.cluster.wire.ids import decode_execution_id, encode_execution_id
 
 MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
@@ -91,6 +92,11 @@ def _program_of(execution: Execution) -> list[Step]:
     return [Step(*step) for step in steps]
 
 
+def _values_of(execution: Execution) -> list[str]:
+    stored = () if execution.table is None else execution.table.checkpoints.values()
+    return [one.name for one in stored if one.kind is CheckpointKind.VALUE and one.name[0] != "$"]
+
+
 class TasksChecker:
     """Follows the log, and the checkpoint functions of all workers."""
 
@@ -112,6 +118,11 @@ class TasksChecker:
         """The id and program of each child, by its parent's id."""
         self.had_no_memory: set[str] = set()
         """The executions that were unfinished while the budget had no room for an append."""
+        self.first_values: dict[str, list[str]] = {}
+        self.last_values: dict[str, list[str]] = {}
+        """The names of the values that each execution had when it was created, and ended."""
+        self.continued: Counter[str] = Counter()
+        """How many jobs continue each execution."""
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
 
@@ -167,12 +178,17 @@ class TasksChecker:
             siblings = self.children[encode_execution_id(str(link.job), link.nominal_ms)]
             if execution_id not in siblings:
                 siblings[execution_id] = _program_of(execution)
+        if execution_id not in self.first_values:
+            self.first_values[execution_id] = _values_of(execution)
+            if origin := execution.table and execution.table.checkpoints.get("$continued"):
+                self.continued[msgspec.msgpack.decode(origin.value)["from"]] += 1
         if execution.state not in TERMINAL:
             self.unfinished[execution_id] = execution.job.queue
             return 0
         if self.unfinished.pop(execution_id, None) is None:
             return 0
         self.ended.add(execution_id)
+        self.last_values[execution_id] = _values_of(execution)
         self.progress += execution.job.queue != PLAIN
         self.counts["plain jobs" if execution.job.queue == PLAIN else "programs"] += 1
         self._check_result(execution_id, execution)

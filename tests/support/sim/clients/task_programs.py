@@ -28,6 +28,7 @@ from support.sim.checks.tasks import (
     value_of,
 )
 from support.sim.clients.limited_steps import LIMITED_STEPS, perform_limited
+from support.sim.clients.related_runs import RELATED_STEPS, RelatedRuns
 from timeball.client import (
     App,
     BlockTimeout,
@@ -48,6 +49,7 @@ class World(NamedTuple):
 
     checker: TasksChecker
     named_limits: NamedLimitsChecker
+    related: RelatedRuns
     request_message: Callable[[str, str, int], None]
     """Has a message of this name sent to an execution, after this many milliseconds."""
 
@@ -130,6 +132,8 @@ def _write(item: object) -> None:
 
 async def _perform(name: str, kind: str, amount: int) -> object:
     run, world = current_execution(), WORLD.get()
+    if kind in RELATED_STEPS:
+        return await world.related.perform(name, kind)
     if kind in LIMITED_STEPS:
         return await perform_limited(world.named_limits, name, kind, amount)
     match kind:

@@ -18,6 +18,7 @@ from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
 from support.sim.clients.limited_steps import with_limited_steps
 from support.sim.clients.real_client import real_client, urls_of
+from support.sim.clients.related_runs import RelatedRuns
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from support.sim.plans import Plan
@@ -69,7 +70,10 @@ class TaskWorkload:
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
-        self.world = programs.World(self.checker, around.named_limits, self._request_message)
+        self._related = RelatedRuns(self, plan.seed)
+        self.world = programs.World(
+            self.checker, around.named_limits, self._related, self._request_message
+        )
         self._process = Process(around.loop, self.name)
         self._client = real_client(around, urls, self.name, self._process, rng, timeout_ms=8_000)
         self._requested: set[tuple[str, str]] = set()
@@ -100,11 +104,13 @@ class TaskWorkload:
         probe.add_done_callback(self.around.loop.report)
         pauses = asyncio.create_task(self._pause_and_resume())
         pauses.add_done_callback(self.around.loop.report)
-        await asyncio.gather(self._trickle(), self._wave())
+        continuing = self._related.continue_runs(self._client, self._left_s)
+        await asyncio.gather(self._trickle(), self._wave(), continuing)
         has_drained = await self._wait_for_the_end()
         probe.cancel()
         pauses.cancel()
         if has_drained:
+            self._related.check()
             await self._check_recovery()
             await self._wait_for_readers()
         self.ended.set()
@@ -137,6 +143,7 @@ class TaskWorkload:
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
     async def _submit(self, batch: list[list[Step]]) -> None:
+        batch = [self._related.with_steps(program) for program in batch]
         if (limit_uses := self.around.limit_uses).is_on:
             batch = [with_limited_steps(program, limit_uses.rng) for program in batch]
         task = programs.main.with_options(limits=limit_uses())
@@ -145,6 +152,8 @@ class TaskWorkload:
             jobs = await task.submit_many(self._client, calls)
             self._acknowledged += [job.execution_id for job in jobs if job.status != "refused"]
             for job, program in zip(jobs, batch, strict=True):
+                if job.status != "refused":
+                    self._related.programs[job.execution_id] = program
                 if job.status != "refused" and is_streaming(job.execution_id):
                     self._reading.append(job.execution_id)
                     self._process.start(self._read(job.execution_id, program))
