@@ -17,6 +17,7 @@ from mutants.api import (
     member_rules,
     monitoring_rules,
     prefetch_rules,
+    related_run_rules,
     rerun_rules,
     schedule_file_rules,
     scope_rules,
@@ -146,6 +147,7 @@ MUTANTS = (
     *config_rules.RULES,
     *auth_rules.RULES,
     *rerun_rules.RULES,
+    *related_run_rules.RULES,
     *schedule_file_rules.RULES,
     *scope_rules.RULES,
 )

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import Conflict, NonRetryable, TaskFailed, Worker, current_execution, task
+from timeball.client import App, Conflict, NonRetryable, TaskFailed, Worker, current_execution, task
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 HOUR = timedelta(hours=1)
@@ -189,3 +189,24 @@ def test_plain_code_continues_a_run_in_an_inline_test():
         job.result()
         assert job.continue_from("label").result() == "label"
     assert done == ["wrap", "label", "label"]
+
+
+async def test_a_continuation_stays_on_its_version_unless_another_is_named():
+    def versioned(version):
+        @App("shop", version=version).task(name="quote", pinned=True)
+        async def quote() -> list[str]:
+            return [await current_execution().checkpoint("begin", lambda: version), version]
+
+        return quote
+
+    old, new = versioned("1"), versioned("2")
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=old.app):
+            await (job := await old.submit(client)).result()
+        async with Worker(client, tasks=new.app):
+            staying = await job.continue_from()
+            assert await (await job.continue_from(version="2")).result() == ["1", "2"]
+            assert await staying.state() == "scheduled"
+            async with Worker(client, tasks=old.app):
+                assert await staying.result() == ["1", "1"]

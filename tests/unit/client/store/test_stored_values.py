@@ -22,6 +22,7 @@ from timeball.client import (
     Debounce,
     Every,
     InvalidRequest,
+    NotFound,
     Outbox,
     Retry,
     StoredValueLost,
@@ -39,6 +40,7 @@ from timeball.client.store.access import Limits
 from timeball.client.store.objects import Store
 from timeball.client.store.sweep import Sweep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.cluster.state.schema.operations import Lead
 from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 
 LARGE = "x" * 100_000
@@ -361,6 +363,29 @@ async def test_waiting_dead_recurring_and_suspended_work_keeps_its_objects(store
         again = await client.rerun(dead.id, {"order": 1})
         assert await measure.result(client, again.execution_id) == 100_004
         assert await later.result() == LARGE + "later"
+
+
+async def test_a_continuation_and_a_waiter_keep_the_objects_of_a_job_that_is_gone(store):
+    @task
+    async def reader() -> int:
+        run = current_execution()
+        text = await run.wait_for("echo", await echo.aenqueue(HUGE))
+        await run.sleep("pause", 5 * HOUR)
+        return len(text + await run.checkpoint("download", download, 100_000))
+
+    async with running([reader, echo]) as (cluster, client):
+        job = await reader.submit(client)
+        await cluster.advance(minutes=1)
+        await job.cancel()
+        continued = await job.continue_from()
+        await client.update_queue("default", archive_keep_ms=1_000)
+        group = cluster._node.group
+        forgetful = msgspec.structs.replace(group.state.settings, keep_finished=0)
+        await group.commit.propose(Lead("a", forgetful))
+        await sweep_for(cluster, 4)
+        with pytest.raises(NotFound):
+            await client.execution(job.id)
+        assert await continued.result() == len(HUGE) + 100_000
 
 
 async def test_a_value_is_kept_although_a_snapshot_cuts_its_reference_in_two(store):
