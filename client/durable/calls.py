@@ -37,7 +37,6 @@ from timeball.client.durable.errors import (
     ReceiveTimeout,
 )
 from timeball.client.durable.handles import has_handles, with_handles, without_handles
-from timeball.client.handlers.context import current_execution
 from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
@@ -90,6 +89,8 @@ class DurableCall:
     """The acquisition that directly precedes a checkpoint in its branch."""
     shared_streams: dict[str, str] | None = None
     """The streams of a child that its parent gets too, with their names in the parent."""
+    pinned_to = ""
+    """The version of the run that makes the call, if it is pinned."""
 
     def __init__(self, given_name: str) -> None:
         self.given_name = given_name
@@ -276,8 +277,6 @@ class ChildCall(DurableCall):
         super().__init__(name)
         self.shared_streams = _shared(streams) or None
         self._inherit = inherit
-        delivered = current_execution().delivery.durable
-        self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._call = as_call(job)
         self._decode = job._decode if isinstance(job, Step) else None
         self._job = self._call.job
@@ -306,7 +305,7 @@ class ChildCall(DurableCall):
 
     def _with_parents_pin(self, job: NewJob) -> NewJob:
         """Keep a task of a pinned parent's app on its version, unless it has `pinned=False`."""
-        task, app = self._call.task, self._pinned_to.partition("@")[0]
+        task, app = self._call.task, self.pinned_to.partition("@")[0]
         if task is None or task.app is None or task.app.name != app or "pin" in task.options:
             return job
         return msgspec.structs.replace(job, pin=app)

@@ -83,6 +83,8 @@ class DurableRun:
         self.scopes = self._waits.scopes
         self._interruptions.on_expiry = self._waits.turns.note_expiry
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
+        delivered = context.delivery.durable
+        self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._unawaited: dict[str, None] = {}
         self._performer = Performer(
             self, writer, context, decision, self._table, self._interruptions, self._waits
@@ -97,6 +99,7 @@ class DurableRun:
         self._performer.limits.raise_if_left_behind(_CALLS[method].kind)
         call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
+        call.pinned_to = self._pinned_to
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
         self._performer.admit(call, blocking)

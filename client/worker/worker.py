@@ -44,7 +44,7 @@ from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route
 from timeball.client.worker.session import GRACE_MS, Session
-from timeball.client.worker.shared import QueueOptions, WorkerOptions
+from timeball.client.worker.shared import QueueOptions, WorkerOptions, log
 from timeball.client.worker.signals import on_stop_signal
 
 CONCURRENCY = 10
@@ -192,6 +192,9 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         served = tasks_in(tasks)
+        unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
+        if unpinned:
+            log.warning("task %r is pinned, but its app has no version to pin it to", unpinned[0])
         for queue, route in TaskRoute.by_queue(served).items():
             self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         middleware = [*self._options.middleware, *handler_middleware(served)]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from timeball.client.messages import NotificationExample, QueueDetails
 from timeball.cluster.background.notifications import has_sensitive
+from timeball.cluster.dispatch.declines import UNLIKE_TAG
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.services.node import Services
@@ -19,6 +20,7 @@ from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.schema import notifications
+from timeball.cluster.state.schema.durable import VERSION_TAG
 from timeball.cluster.state.schema.notifications import NotificationRule, matches
 
 Found = dict[str, NotificationExample]
@@ -158,12 +160,14 @@ class Observer:
         if queue.waiting_for_limits >= (queue.ready or 0):
             return ""
         starts = self._last_start_ms.get(queue.name, {})
-        started = {requires for requires, start_ms in starts.items() if start_ms > since_ms}
+        started = {
+            _chosen(requires) for requires, start_ms in starts.items() if start_ms > since_ms
+        }
         stalled = f"has started for {format_duration(for_ms)}"
         if not started and queue.leased and (limits or not queue.waiting_claims):
             return f"{reason}, and no job {stalled}"
-        for requires, due_ms in self._services.dispatcher.oldest_due_by_tags(queue.name).items():
-            if due_ms <= since_ms and requires not in started:
+        for tags, due_ms in self._services.dispatcher.oldest_due_by_tags(queue.name).items():
+            if due_ms <= since_ms and (requires := _chosen(tags)) and requires not in started:
                 return f"No job that requires the worker tags {', '.join(requires)} {stalled}"
         return ""
 
@@ -251,3 +255,8 @@ def _is_reported(rule: NotificationRule, name: str) -> bool:
 def _has_unnamed_subjects(rule: NotificationRule) -> bool:
     """Only the first subjects are stored, so any other may have been reported too."""
     return rule.incident is not None and rule.incident.total > len(rule.incident.subjects)
+
+
+def _chosen(tags: tuple[str, ...]) -> tuple[str, ...]:
+    """Leave out the tags of pinned and declined executions, whose waits have their own reasons."""
+    return tuple(tag for tag in tags if not tag.startswith((VERSION_TAG, UNLIKE_TAG)))

@@ -27,7 +27,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.wheel import Timer, TimingWheel
 
-_UNLIKE: Final = "unlike:"
+UNLIKE_TAG: Final = "unlike:"
 _CAUSES_CHECKED: Final = 100
 MAX_CODES: Final = 32
 """The codes that may have declined the executions of one queue. Further ones are refused."""
@@ -73,7 +73,7 @@ class Declines:
 
     def offer(self, queue: str, code: str) -> list[str]:
         """Return the tags that a claim of this code gets."""
-        return [_UNLIKE + other for other in self._codes.get(queue, ()) if other != code]
+        return [UNLIKE_TAG + other for other in self._codes.get(queue, ()) if other != code]
 
     def knows(self, queue: str, code: str) -> bool:
         """Return whether the claims that wait on a queue have the tag for this code already."""
@@ -94,7 +94,7 @@ class Declines:
             self._forget(execution)
         wait = self.waits[execution] = _Wait(cause, until_ms)
         self._count(cause, 1)
-        self._required[execution] = tuple(_UNLIKE + each for each in codes)
+        self._required[execution] = tuple(UNLIKE_TAG + each for each in codes)
         wait.timer = self._wheel.insert(max(until_ms, self._workers_known_ms), execution)
         return True
 

@@ -36,7 +36,7 @@ _REPLICATED: Final = {
 }
 _LEADER_ONLY: Final = {
     "ready_executions": "Due executions waiting for a worker (leader only)",
-    "unserved_executions": "Due executions of tasks that no current worker has (leader only)",
+    "unserved_executions": "Due executions that no current worker has the code for (leader only)",
     "waiting_claims": "Long-polling claims waiting for work (leader only)",
 }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import chain
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest
@@ -21,6 +21,7 @@ from timeball.cluster.state.schema.results import ChangeStatus
 endpoints = Endpoints("workers")
 
 _MOVED_AT_ONCE = 1_000
+_PASSES = 3
 _MAX_REASON = 300
 _NO_OTHER_WORKER = "it cannot wait any longer for a worker with other code"
 
@@ -96,8 +97,7 @@ async def move_runs(call: ApiCall) -> messages.RunsMoved:
     if source != target and root is not None:
         moved = await _move_with_children(call, root, source, target)
     elif source != target:
-        while batch := _some_runs(call, source):
-            moved += await _move(call, batch, source, target)
+        moved = await _move_all(call, source, target)
     return messages.RunsMoved(moved, _warnings(call, target))
 
 
@@ -112,10 +112,15 @@ def _pinned_run(call: ApiCall, execution_id: str) -> Execution:
     return execution
 
 
-def _some_runs(call: ApiCall, version: str) -> list[Execution]:
-    by_queue = call.services.state.durable.pinned.get(version, {})
-    runs = (one for queue, held in by_queue.items() if call.may_use(queue) for one in held)
-    return list(islice(runs, _MOVED_AT_ONCE))
+async def _move_all(call: ApiCall, source: str, target: str) -> int:
+    """Later passes move the children that were called meanwhile. New runs may never stop coming."""
+    moved = 0
+    for _ in range(_PASSES):
+        by_queue = call.services.state.durable.pinned.get(source, {})
+        runs = list(chain.from_iterable(by_queue[x] for x in by_queue if call.may_use(x)))
+        for start in range(0, len(runs), _MOVED_AT_ONCE):
+            moved += await _move(call, runs[start : start + _MOVED_AT_ONCE], source, target)
+    return moved
 
 
 async def _move_with_children(call: ApiCall, root: Execution, source: str, target: str) -> int:

@@ -208,6 +208,29 @@ async def test_prefetched_job_that_never_started_is_not_pinned():
         assert (await client.versions())[0].runs == 1
 
 
+async def test_plain_task_passes_its_version_to_its_child():
+    app = App("shop", queue="shop", version="1")
+
+    @app.task(name="child")
+    def child() -> str:
+        return current_execution().delivery.durable.pinned_to
+
+    @app.task(name="parent", pinned=True)
+    def parent() -> str:
+        return current_execution().sync.call("child", child.step())
+
+    async with VirtualCluster(tasks=app, patience_s=60):
+        assert await (await parent.aenqueue()).result() == "shop@1"
+
+
+async def test_worker_without_a_version_pins_nothing_and_says_so(fleet, caplog):
+    await fleet.workers["1"].stop()
+    await fleet.start(None)
+    await fleet.order("sleep")
+    assert await fleet.held() == {}
+    assert "its app has no version" in caplog.text
+
+
 async def test_invalid_moves_are_refused(fleet):
     ended, client = await fleet.order(), fleet.client
     with pytest.raises(Conflict, match="has ended"):
