@@ -43,11 +43,12 @@ from timeball.client.transport.flow import Send, Steps
 
 T = TypeVar("T")
 
-_CHANGES = ("send_message", "send_request", "cancel", "cancel_workflow")
+_CHANGES: tuple[str, ...] = ("send_message", "send_request", "cancel", "cancel_workflow")
+_CHANGES += ("pause_execution", "resume_execution")
 _READS = ("wait", "wait_for_reply", "execution", "job", "wait_for_workflow", "workflow", *_CHANGES)
 """What a handle calls. Each takes an id first."""
 _CHANGE_WAIT_MS = 10_000
-"""How long a message or a cancel waits for the relay to create its job."""
+"""How long a message, a pause or a cancel waits for the relay to create its job."""
 _THREAD_WAIT_MS = 1_000
 """An async wait keeps a thread for at most this long after it was cancelled."""
 _LOOK_S = 5.0

@@ -220,8 +220,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             return False
 
     async def _set_paused(self, method: str, **options: Any) -> bool:
-        client, execution_id = await self._locate()
-        changed: PauseChanged = await invoke(client, method, execution_id, **options)
+        changed: PauseChanged = await self._call(method, **options)
         return changed.status != "finished"
 
     async def _continue(self, **options: str | None) -> Self:

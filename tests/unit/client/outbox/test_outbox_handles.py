@@ -49,6 +49,12 @@ def test_job_and_workflow_are_cancelled_by_their_stored_ids(shop):
         assert (handle.cancel(), handle.state()) == (True, "cancelled")
 
 
+def test_job_is_paused_and_resumed_by_its_stored_id(shop):
+    job = shop.send.job(shop.commit(1).id)
+    assert (job.pause(reason="audit"), job.state()) == (True, "paused")
+    assert (job.resume(), job.state()) == (True, "scheduled")
+
+
 def test_id_is_not_found_after_a_rollback(shop):
     job = shop.send.using(shop.connection).enqueue(1)
     shop.connection.rollback()
