@@ -268,7 +268,7 @@ class Consensus:
         return self._engine
 
     def announce_commit(self) -> None:
-        if (leadership := self._engine.leadership) is not None:
+        if (leadership := self._running.leadership) is not None:
             leadership.hurry_notice()
 
     def append(self, entry: bytes) -> int:
