@@ -199,6 +199,7 @@ class Client(
             task: The name of what the job runs. `@task` jobs have it without this argument.
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
             pin: The name of an app, to keep each execution on the version of it that began it.
+            batch: Has the job delivered together with others; `App.batch` sets it.
             hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
             limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.

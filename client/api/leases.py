@@ -42,6 +42,7 @@ class LeaseCalls(BaseClient):
         share: int = 0,
         ahead: bool = False,
         code: str = "",
+        batches: bool = False,
     ) -> messages.Claimed:
         """Lease due executions. Most programs use `Worker` instead.
 
@@ -64,6 +65,7 @@ class LeaseCalls(BaseClient):
             ahead: With `prefetch`, accept executions up to 100 ms before they are due. The caller
                 must then wait; see `Claimed`.
             code: Get no execution that a worker with this code has declined; see `Decline`.
+            batches: Count the jobs of one batch as one toward `max_executions`; see `Batch`.
 
         Raises:
             NotFound: The cluster does not serve `queue`.
@@ -86,6 +88,8 @@ class LeaseCalls(BaseClient):
             preferences.append("delivery=ahead")
         if share:
             preferences.append(f"share={share:d}")
+        if batches:
+            preferences.append("batches=whole")
         if code:
             preferences.append(f"code={code}")
         call = lease_call(

@@ -28,7 +28,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.durations import PlainDurations
 from timeball.client.messages.limits import LimitUse, LimitWait
-from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
+from timeball.client.messages.options import MAX_TAG, MAX_TAGS, Batch, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
 CancelStatusName = Literal["cancelled", "requested", "finished"]
@@ -266,6 +266,7 @@ class JobView(Answer, frozen=True):
     waiting_for_limits: tuple[LimitWait, ...] = ()
     """The named limits that stop one of its due executions. Lists leave them out."""
     pin: str = ""
+    batch: Batch | None = None
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

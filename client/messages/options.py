@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
-from timeball.client.messages.base import MAX_DELAY_MS, Duration, Request
+from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, Request
 from timeball.client.messages.limits import LimitUses
 
 MAX_TAG = 64
@@ -25,6 +25,17 @@ Tag = Annotated[str, Meta(min_length=1, max_length=MAX_TAG)]
 Tags = Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)]
 """A set: order and duplicates are ignored."""
 ExpiresAfter = Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)]
+
+
+class Batch(Request, frozen=True, omit_defaults=True):
+    """Has up to `size` jobs delivered together, at most `wait_ms` after the first of them is due.
+
+    They have the same queue, task and `key`.
+    """
+
+    size: Annotated[int, Meta(ge=1, le=MAX_BATCH)]
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    key: Annotated[str, Meta(max_length=255)] = ""
 
 
 class JobOptions(Request, frozen=True, kw_only=True):
@@ -56,6 +67,7 @@ class JobOptions(Request, frozen=True, kw_only=True):
     limits: LimitUses = ()
     pin: Annotated[str, Meta(max_length=MAX_TAG)] = ""
     """The name of an app. Each execution stays on the version of it that began the execution."""
+    batch: Batch | None = None
 
 
 class JobOptionKeywords(TypedDict, total=False):
@@ -71,3 +83,4 @@ class JobOptionKeywords(TypedDict, total=False):
     pin: str
     deadline_ms: Duration | None
     limits: Sequence[Any]
+    batch: Batch | None

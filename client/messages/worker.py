@@ -21,7 +21,7 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.durable import Durable
 from timeball.client.messages.jobs import NewJob
-from timeball.client.messages.options import MAX_OFFERED, Tag, TaskNames
+from timeball.client.messages.options import MAX_OFFERED, Batch, Tag, TaskNames
 from timeball.client.messages.workflows import NewStep, StepContext
 
 
@@ -75,6 +75,9 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     """Those of the retry policy, so that a worker can apply them to subclasses."""
     durable: Durable | None = None
     """Set if the execution has ever had a checkpoint, a message, a suspension or a parent."""
+    batch: Batch | None = None
+    """Set if the job may share its call with others that have the same task and `batch`. If so,
+    the expiry of this lease or a timeout uses no attempt."""
 
 
 Instruction = Literal["quiet", "terminate"]

@@ -153,6 +153,7 @@ class ClaimPreferences:
         self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
         self.share: Final = _number(_preferred(prefer, "share"))
         self.loads_values: Final = _preferred(prefer, "values") == "stored"
+        self.batches: Final = _preferred(prefer, "batches") == "whole"
         self.code: Final = _preferred(prefer, "code")[:32]
 
 

@@ -129,6 +129,7 @@ class _PendingClaim(Deferred):
             "`delivery=ahead`: with those, accept executions shortly before they are due. "
             "`share=N`: beyond N executions, take only an equal share with other waiting workers. "
             "`code=HASH`: get no execution that a worker with this code has declined. "
+            "`batches=whole`: count a batch as one toward `max_executions`. "
             "`values=stored`: accept references to the object store."
         ),
     ),
@@ -159,6 +160,7 @@ def claim_executions(call: ApiCall) -> Deferred:
         share=preferences.share,
         ahead=preferences.ahead,
         code=preferences.code,
+        batches=preferences.batches,
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:

@@ -46,6 +46,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
         hold_key=spec.hold_key,
         pin=spec.pin,
+        batch=spec.batch and definitions.Batch(*msgspec.structs.astuple(spec.batch)),
         deadline_ms=spec.deadline_ms or 0,
     )
 
@@ -94,6 +95,8 @@ def weight_of_options(options: definitions.Options | None) -> int:
     texts = (options.concurrency_key, options.task, options.pin, *options.requires, *options.tags)
     if options.debounce is not None:
         texts = (*texts, options.debounce.key, *options.debounce.per)
+    if options.batch is not None:
+        texts = (*texts, options.batch.key, str(options.batch.wait_ms))
     texts += tuple([f"{use.limit}{use.key}{use.cost}" for use in options.limits])
     return sum(4 * len(text) + 2 for text in texts)
 

@@ -271,6 +271,8 @@ class JobParser:
             self._services.require_level(feature_levels.DEADLINES, "a deadline")
         if spec.limits:
             options = replace(options, limits=parse_uses(self.call, spec.limits, f"{prefix}limits"))
+        if spec.batch is not None:
+            self._services.require_level(feature_levels.BATCH_JOBS, "a batch job")
         if spec.pin:
             self._services.require_level(feature_levels.PINNED_RUNS, "a pinned job")
         if spec.debounce is not None:

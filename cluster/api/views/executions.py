@@ -23,6 +23,7 @@ from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.deadlines import deadline_of
+from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -186,9 +187,17 @@ def deliveries(
             None if contexts is None or step is None else contexts.render(step[0], step[1]),
             policy.non_retryable_errors,
             None if table is None else delivered_table(execution, form, now_ms(), caller),
+            None if options is NO_OPTIONS else _shared_batch(execution),
         )
         rendered.append(delivery)
     return rendered
+
+
+def _shared_batch(execution: Execution) -> messages.Batch | None:
+    batch = execution.job.options.batch
+    if batch is None or (size := batch_size(execution)) == 1:
+        return None
+    return messages.Batch(size, 0, batch.key)
 
 
 def expiries(leases: list[Lease]) -> tuple[int, ...]:

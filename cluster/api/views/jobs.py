@@ -181,6 +181,7 @@ def render_settings(call: ScopedCall, job: Job | NewJob, options: Options) -> di
         "cleanup_timeout_ms": options.cleanup_timeout_ms or None,
         "hold_key": options.hold_key,
         "pin": options.pin,
+        "batch": options.batch and messages.Batch(*msgspec.structs.astuple(options.batch)),
         "limits": visible_uses(call, options.limits),
         "deadline_ms": options.deadline_ms or None,
     }

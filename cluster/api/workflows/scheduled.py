@@ -36,6 +36,7 @@ _OF_STEPS = (
     "cleanup_timeout_ms",
     "hold_key",
     "pin",
+    "batch",
     "limits",
 )
 """The settings that have no meaning for an occurrence that no worker runs."""

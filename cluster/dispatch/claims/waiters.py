@@ -33,6 +33,7 @@ class ClaimRequest:
         share: int = 0,
         ahead: bool = False,
         code: str = "",
+        batches: bool = False,
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -52,6 +53,8 @@ class ClaimRequest:
         """Whether the worker accepts executions before they are due, and waits for that itself."""
         self.code: Final = code
         """The hash of the worker's tasks and their parameters; see `declines`."""
+        self.batches: Final = batches
+        """Whether a whole batch counts as one execution."""
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
 
@@ -61,7 +64,7 @@ class ClaimRequest:
             queue=self.queue, worker=self.worker, request_id=self.request_id,
             max_executions=self.max_executions, wait_ms=self.wait_ms, lease_ms=self.lease_ms,
             offered=offered, prefetch=self.prefetch, tasks=tasks, share=self.share,
-            ahead=self.ahead, code=self.code,
+            ahead=self.ahead, code=self.code, batches=self.batches,
         )  # fmt: skip
 
     def has_task(self, task: str) -> bool:

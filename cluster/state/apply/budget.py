@@ -13,6 +13,7 @@ from collections.abc import Collection
 from typing import Final
 
 from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.model.batches import lost_attempts
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.schema import feature_levels, limits, workflows
@@ -186,5 +187,9 @@ def shed_details(store: Store, execution: Execution) -> None:
         message = error.message[:_MESSAGE_KEPT] + DETAILS_DROPPED
         attempt.error = AttemptError(error.error_type, message)
     attempt.progress = attempt.output = b""
-    execution.tries = attempt
+    lost = [] if execution.job.options.batch is None else lost_attempts(execution)
+    earlier = [one for one in lost if one is not attempt]  # or it would be retried for ever
+    for one in earlier:
+        one.error, one.progress, one.output = None, b"", b""
+    execution.tries = (*earlier, attempt) if earlier else attempt
     store.recharge(execution)

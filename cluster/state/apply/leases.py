@@ -39,6 +39,7 @@ from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.backoff import backoff_ms
+from timeball.cluster.state.model.batches import refund_if_shared
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import (
@@ -371,6 +372,7 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
     if item.output:
         _keep_output(execution, item.output)
     if attempt.outcome is _OPEN and not item.running:
+        refund_if_shared(execution)
         _close_attempt(store, execution, Outcome.TIMED_OUT, item.started_ms)
         store.counters.expired += 1
         _retry_or_die(
@@ -485,6 +487,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
         if attempt is not None and attempt.outcome is outcome:
             return _DUPLICATE
         return _stale_or_finished(execution, token)
+    refund_if_shared(execution)
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):
         release_unstarted(store, execution)
@@ -544,7 +547,7 @@ def _retry_or_die(
         died(store, execution)
     else:
         if retry_after_ms < 0:
-            used = execution.attempts_used
+            used = max(execution.attempts_used, 1)
             retry_after_ms = backoff_ms(policy, execution.job.id, execution.nominal_ms, used)
         delay_ms = min(retry_after_ms, limits.MAX_DURATION_MS)
         held = execution.state is not _SCHEDULED

@@ -149,6 +149,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         for use in options.limits:
             size += _STRUCT + string_bytes(use.limit) + string_bytes(use.key)
         size += string_bytes(options.pin)
+        size += 0 if options.batch is None else _STRUCT + string_bytes(options.batch.key)
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)

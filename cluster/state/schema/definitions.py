@@ -133,6 +133,14 @@ class Debounce(msgspec.Struct, frozen=True, array_like=True, gc=False):
     per: tuple[str, ...] = ()
 
 
+class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Up to `size` jobs of one task and `key` go to one call, `wait_ms` after the first is due."""
+
+    size: int
+    wait_ms: int = 0
+    key: str = ""
+
+
 _FIRST_LEVEL_OPTIONS = 5
 OPTION_LEVELS: dict[str, int] = {
     "task": feature_levels.TASKS,
@@ -143,6 +151,7 @@ OPTION_LEVELS: dict[str, int] = {
     "deadline_ms": feature_levels.DEADLINES,
     "limits": feature_levels.NAMED_LIMITS,
     "pin": feature_levels.PINNED_RUNS,
+    "batch": feature_levels.BATCH_JOBS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -176,6 +185,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Each lease needs all of these; see `apply.admission`."""
     pin: str = ""
     """The app to whose version each execution is pinned; see `apply.durable.pins`."""
+    batch: Batch | None = None
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -102,3 +102,5 @@ CONTINUATIONS: Final = 14  # a new job may begin with the checkpoints of an ende
 
 DECLINES: Final = 14  # a worker leaves a job whose arguments do not fit to other workers
 PINNED_RUNS: Final = 14  # a run stays on the version of its app that began it
+
+BATCH_JOBS: Final = 14  # several jobs share a call, and its loss uses none of their attempts

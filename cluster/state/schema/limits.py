@@ -64,6 +64,8 @@ MAX_NON_RETRYABLE_ERRORS: Final = 16
 MAX_TAGS: Final = 16
 """Tags of a job, and separately the tags that it requires of a worker."""
 MAX_TAG_CHARS: Final = 64
+MAX_BATCH_SIZE: Final = 1_000
+"""The most jobs in one call of a batch task. They fit in one claim."""
 MAX_TASK_CHARS: Final = 200
 MAX_REQUIREMENTS = 10_000
 """Distinct non-empty tag sets that the jobs of one queue require."""

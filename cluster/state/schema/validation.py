@@ -53,6 +53,13 @@ def is_valid_options(options: Options) -> bool:
         and len(workflow.steps) <= limits.MAX_STORED_STEPS_BYTES
     ):
         return False
+    batch = options.batch
+    if batch is not None and not (
+        0 < batch.size <= limits.MAX_BATCH_SIZE
+        and 0 <= batch.wait_ms <= limits.MAX_DURATION_MS
+        and len(batch.key) <= limits.MAX_KEY_CHARS
+    ):
+        return False
     debounce = options.debounce
     if debounce is not None and not _is_valid_debounce(debounce, options):
         return False

@@ -1,0 +1,42 @@
+"""How many jobs a batch job may share its call with (decision 0048).
+
+A call that loses its worker or times out does not say which of its jobs is to blame. So each such
+attempt makes the job's next batch smaller, and only an attempt that had a call to itself counts.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from math import isqrt
+from typing import Final
+
+from timeball.cluster.state.model.attempts import Attempt, Outcome
+from timeball.cluster.state.model.records import Execution
+
+_LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
+_LOSSES_UNTIL_ALONE: Final = 2
+
+
+def batch_size(execution: Execution) -> int:
+    """Return the most jobs in the call of its next or current attempt; 1 for any other job."""
+    batch = execution.job.options.batch
+    if batch is None:
+        return 1
+    if execution.tries is None:
+        return batch.size
+    losses = len(lost_attempts(execution))
+    if losses >= _LOSSES_UNTIL_ALONE:
+        return 1
+    return isqrt(batch.size) if losses else batch.size
+
+
+def lost_attempts(execution: Execution) -> list[Attempt]:
+    """Return the attempts that have made its batches smaller."""
+    return [one for one in execution.attempts if one.outcome in _LOST][:_LOSSES_UNTIL_ALONE]
+
+
+def refund_if_shared(execution: Execution) -> None:
+    """Do not count an attempt that is about to be lost, if another job may be to blame."""
+    if batch_size(execution) > 1:
+        execution.attempts_used = max(execution.attempts_used - 1, 0)
