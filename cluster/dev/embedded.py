@@ -68,7 +68,8 @@ class _ChangeObserver(StateObserver):
 class EmbeddedNode(Node):
     """A node that leads from its start on. `changed` is called after each entry.
 
-    With `in_order`, jobs of one queue, priority and due time are delivered as they were created.
+    With `in_order`, jobs of one queue, priority and due time are delivered as they were created,
+    and no batch waits for more.
     With `has_store`, it names a temporary directory as its clients' object store.
     """
 
@@ -105,6 +106,7 @@ class EmbeddedNode(Node):
             dispatch=replace(
                 DISPATCH,
                 partitions=1 if in_order else DISPATCH.partitions,
+                waits_for_batches=not in_order,
                 lookahead_ms=0,
                 lookahead_span_ms=0,
                 lookahead_span_max_ms=0,

@@ -22,6 +22,8 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The longest sleep between ticks, so that a step of the wall clock is noticed."""
     partitions: int = 16
     """Partitions per ready queue."""
+    waits_for_batches: bool = True
+    """Off for tasks that a test runs inline: a batch is then whatever is due."""
     max_waiting_claims: int = 10_000
     """Across all queues. Further claims are rejected."""
     max_offers: int = 10_000

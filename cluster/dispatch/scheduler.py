@@ -85,6 +85,7 @@ class Scheduler(SchedulerHooks):
             on_work_ready=self._on_work_ready, has_claim=self._has_claim,
             earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
+        self.limits.gates.waits_for_batches = context.settings.waits_for_batches
         self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
         self.expirer = Expirer(
             context,
@@ -504,7 +505,7 @@ class Scheduler(SchedulerHooks):
 def _may_lease_ahead(execution: Execution) -> bool:
     """Whether a worker may have an execution once it is due, whatever is submitted until then."""
     job = execution.job
-    if execution.suspended or execution.is_paused:
+    if execution.suspended or execution.is_paused or job.options.batch is not None:
         return False
     if job.recurrence is None:
         return job.options is NO_OPTIONS or job.options.debounce is None

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import heappush
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lanes import Entry, Gate, Lane, Needs, QueueLanes
+from timeball.cluster.dispatch.claims.lanes import Entry, Gate, Gathering, Lane, Needs, QueueLanes
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.admission import uses_of
@@ -30,8 +30,9 @@ from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.counts import add_count
-from timeball.cluster.state.model.records import Execution, definition_of
+from timeball.cluster.state.model.records import Execution, definition_of, timeout_of
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import TimingWheel, partition_of
@@ -83,6 +84,7 @@ class Gatekeeper:
         self._offers: dict[Execution, None] = {}
         """The heads that `run` is about to add to the ready queues."""
         self._count = 0
+        self.waits_for_batches = True
 
     @property
     def has_work(self) -> bool:
@@ -91,23 +93,38 @@ class Gatekeeper:
 
     # Executions.
 
-    def add(self, execution: Execution, uses: Uses, now_ms: int, by_cost: bool = False) -> None:
-        """Put a due execution in its lane; with `by_cost`, in one that has only the same costs."""
+    def add(
+        self,
+        execution: Execution,
+        uses: Uses,
+        now_ms: int,
+        by_cost: bool = False,
+        by_key: bool = False,
+    ) -> None:
+        """Put a due execution in its lane; with `by_cost`, in one that has only the same costs.
+
+        A batch mixes concurrency keys. Its job gets a lane `by_key` once its key has stopped it.
+        """
         job, table = execution.job, execution.table
         needs, key = self._ready.needs(execution), job.options.concurrency_key
-        partition = -1
-        if uses and job.partition_key:  # so that partitions still take turns in the ready queue
+        partition, size, batch = -1, batch_size(execution), job.options.batch
+        shared = None if size == 1 else (batch, size, timeout_of(execution))
+        if shared is not None:
+            key = key if by_key else ""
+        elif uses and job.partition_key:  # so that partitions still take turns in the ready queue
             partition = partition_of(job.partition_key, self._ready.partitions)
         places = uses if by_cost else tuple([(use.limit, use.key) for use in uses])
         resumes = is_resumption(execution)
         is_urgent = resumes and not any(use.cost for use in uses)
-        kind = (job.queue, needs, key, key_right(execution), resumes, is_urgent, partition, places)
+        right = key_right(execution) if key else None
+        kind = (job.queue, needs, key, right, resumes, is_urgent, partition, places, shared)
         lane = self._lanes.get(kind)
         if lane is None:
             queue = self._queues.get(job.queue)
             if queue is None:
                 queue = self._queues[job.queue] = QueueLanes(job.queue)
-            lane = self._lanes[kind] = self._new_lane(kind, needs, queue, uses, key)
+            gathering = None if batch is None or size == 1 else Gathering(size, batch.wait_ms)
+            lane = self._lanes[kind] = self._new_lane(kind, needs, queue, uses, key, gathering)
             lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
         entry = self.entries[execution] = Entry(execution, lane, order, uses)
@@ -123,6 +140,10 @@ class Gatekeeper:
         assert lane.queue is not None
         lane.queue.add(execution.due_ms)
         self._count_waiting(lane, 1)
+        if (gathering := lane.batch) is not None and lane.gate is gathering.gate:
+            is_older = execution.due_ms + gathering.wait_ms < gathering.until_ms
+            if is_older or gathering.is_full(lane.size):
+                self._restart(lane)
 
     def remove(self, execution: Execution) -> bool:
         """Take an execution out of its lane and the ready queue. Return False if it has no lane."""
@@ -135,11 +156,9 @@ class Gatekeeper:
         """Bind an execution that a claim has taken from the ready queue, or make it wait."""
         entry = self.entries.get(execution)
         if entry is None:
-            job = execution.job
-            has_lanes = job.options.concurrency_key in self._keyed.get(job.queue, _NO_GATES)
-            if not has_lanes and self._has_key(execution):
+            if self._may_pass_key(execution):
                 return True
-            self.add(execution, (), now_ms)
+            self.add(execution, (), now_ms, by_key=True)
             return False
         lane, queue = entry.lane, entry.lane.queue
         assert queue is not None
@@ -148,13 +167,42 @@ class Gatekeeper:
         lane.is_offered = False
         queue.offered -= 1
         queue.claimed.add(lane.needs)
-        if not self._passes(lane, None, now_ms):
-            return False
-        if entry.uses:
+        return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
+
+    def follower(self, lane: Lane, now_ms: int) -> Entry | None:
+        """Return the next head of a lane if it fits into the batch of the previous one.
+
+        It need not wait for the turn of other lanes: they would each get a batch of one.
+        """
+        head = lane.head
+        if head is None or (lane.key_gate is not None and not self._has_key(head.execution)):
+            return None
+        return head if self._fits(lane, head, now_ms) else None
+
+    def bind(self, entry: Entry, now_ms: int) -> bool:
+        """Bind a head that fits its lane's gates, unless its concurrency key makes it wait."""
+        execution, lane = entry.execution, entry.lane
+        is_bound = lane.key_gate is not None or self._may_pass_key(execution)
+        if is_bound and entry.uses:
             self._bound[execution] = _reserve(lane.gates, entry.uses)
         lane.home.turn = self._next_number()
         lane.moves = lane.lapses = 0
         self.remove(execution)
+        if not is_bound:
+            self.add(execution, entry.uses, now_ms, by_key=True)
+        return is_bound
+
+    def _may_pass_key(self, execution: Execution) -> bool:
+        """Whether the concurrency key of an execution has room, and no lanes that wait for it."""
+        job = execution.job
+        key = job.options.concurrency_key
+        has_lanes = key in self._keyed.get(job.queue, _NO_GATES)
+        return not key or (not has_lanes and self._has_key(execution))
+
+    def _fits(self, lane: Lane, head: Entry, now_ms: int) -> bool:
+        for place, gate in enumerate(lane.gates):
+            if self._state.limits.obstacle(head.uses[place], now_ms, gate.places, gate.cost):
+                return False
         return True
 
     def unbind(self, executions: Iterable[Execution]) -> None:
@@ -292,7 +340,7 @@ class Gatekeeper:
 
     def _move(self, lane: Lane, left: Gate | None, now_ms: int) -> None:
         """Offer a lane's head, or make the lane wait. It has just had its turn at `left`."""
-        if not self._passes(lane, left, now_ms):
+        if self._gathers(lane, now_ms) or not self._passes(lane, left, now_ms):
             return
         assert lane.head is not None
         lane.is_offered = True
@@ -300,9 +348,26 @@ class Gatekeeper:
             lane.queue.claimed.add(lane.needs)
         if lane.queue is None or (left is not None and _is_expected(lane)):
             self._promise(lane, lane.gates, lane.head.uses, now_ms)
+            for _ in range(lane.batch_count - 1 if lane.promised else 0):
+                if not self._fits(lane, lane.head, now_ms):
+                    break
+                lane.promised += _reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
             lane.queue.offered += 1
             self._offers[lane.head.execution] = None
+
+    def _gathers(self, lane: Lane, now_ms: int) -> bool:
+        """Make a lane wait for more of its batch, unless that is ready."""
+        batch = lane.batch
+        if batch is None or batch.is_full(lane.size) or not self.waits_for_batches:
+            return False
+        batch.until_ms = lane.oldest_due_ms() + batch.wait_ms
+        if batch.until_ms <= now_ms:
+            return False
+        self._withdraw_promise(lane)
+        self._wait(lane, batch.gate, aside=True)
+        batch.gate.timer = self.timers.insert(batch.until_ms, batch.gate)
+        return True
 
     def _passes(self, lane: Lane, left: Gate | None, now_ms: int) -> bool:
         """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
@@ -356,7 +421,7 @@ class Gatekeeper:
             self._wait(lane, gate, aside=True)
         else:
             self.remove(head.execution)
-            self.add(head.execution, head.uses, now_ms, by_cost=True)
+            self.add(head.execution, head.uses, now_ms, True, lane.key_gate is not None)
 
     def _max_cost(self, gate: Gate) -> int:
         allowance = self._state.limits.allowance(gate.name, gate.key)
@@ -378,6 +443,9 @@ class Gatekeeper:
             self._count_waiting(lane, -lane.size)
             lane.gate, lane.stay = None, 0
             gate.forget(lane)
+            if gate.timer is not None and not gate.is_named:
+                self.timers.cancel(gate.timer)
+                gate.timer = None
 
     def _restart(self, lane: Lane) -> None:
         """Take a lane from wherever it is, and have it moved again."""
@@ -390,7 +458,8 @@ class Gatekeeper:
             self._offers.pop(lane.head.execution, None)
             self._ready.discard(lane.head.execution)
         lane.is_offered = False
-        self._to_move.append(lane)
+        if not self._to_move or self._to_move[-1] is not lane:
+            self._to_move.append(lane)
 
     def _count_waiting(self, lane: Lane, count: int) -> None:
         gate, queue = lane.gate, lane.queue
@@ -401,8 +470,10 @@ class Gatekeeper:
             add_count(self.waiting, gate.name, count)
         if queue is not None and gate.is_named:
             queue.for_limits += count
-        elif queue is not None:
+        elif queue is not None and gate is lane.key_gate:
             queue.for_keys += count
+        elif queue is not None:
+            queue.for_batches += count
 
     # Promises.
 
@@ -436,16 +507,22 @@ class Gatekeeper:
     # Creating and deleting lanes and gates.
 
     def _new_lane(
-        self, kind: object, needs: Needs, queue: QueueLanes | None, uses: Uses, key: str
+        self,
+        kind: object,
+        needs: Needs,
+        queue: QueueLanes | None,
+        uses: Uses,
+        key: str,
+        batch: Gathering | None = None,
     ) -> Lane:
         gates = [self._gate(use.limit, use.key, True) for use in uses]
         key_gate = self._gate(queue.name, key, False) if key and queue is not None else None
-        home = key_gate or gates[0]
+        home = key_gate or (gates[0] if gates or batch is None else batch.gate)
         for gate in gates:
             if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
                 home = gate
         lane = Lane(kind, needs, queue, gates, home)
-        lane.key_gate = key_gate
+        lane.key_gate, lane.batch = key_gate, batch
         return lane
 
     def _gate(self, name: str, key: str, is_named: bool) -> Gate:

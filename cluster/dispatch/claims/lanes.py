@@ -4,6 +4,9 @@ A *gate* is one key of a named limit, or one concurrency key of a queue. A *lane
 that pass the same gates and need the same of a worker, by priority and then by due time. Only its
 head can be in the ready queue, so the work for a key does not depend on how many jobs wait for it.
 `gatekeeper` moves the lanes.
+
+The jobs that may share a batch have a lane too. Until it is full or its first job has waited for
+long enough, it waits at a gate of its own. The claim that takes its head gets the next ones too.
 """
 
 # Compiled with mypyc.
@@ -14,6 +17,7 @@ from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final, TypeAlias
 
 from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
 from timeball.wheel import Timer
 
@@ -24,18 +28,22 @@ Order: TypeAlias = tuple[int, int, int]
 Rank: TypeAlias = tuple[int, int, int, int, int]
 """The order of a lane at a gate; see `Lane.rank`."""
 _STALE_ALLOWED: Final = 64
+MAX_BATCH_BYTES: Final = 1024 * 1024
+"""A batch gets no further job once its payloads have reached this size."""
 
 
 class Entry:
     """One execution in a lane."""
 
-    __slots__ = ("deadline", "execution", "lane", "number", "order", "uses")
+    __slots__ = ("bytes", "deadline", "execution", "lane", "number", "order", "uses")
 
     def __init__(self, execution: Execution, lane: Lane, order: Order, uses: Uses) -> None:
         self.execution = execution
         self.lane = lane
         self.number = 0
         """Unique within its lane."""
+        self.bytes = 0
+        """What it adds to a batch."""
         self.order = order
         self.uses = uses
         """One for each of the lane's `gates`."""
@@ -99,6 +107,25 @@ class Gate:
             self.stale = 0
 
 
+class Gathering:
+    """What makes a lane's executions a batch, and the gate at which it waits for more of them."""
+
+    __slots__ = ("bytes", "gate", "size", "until_ms", "wait_ms")
+
+    def __init__(self, size: int, wait_ms: int) -> None:
+        self.size = size
+        self.wait_ms = wait_ms
+        self.bytes = 0
+        """Of all of the lane's entries."""
+        self.gate = Gate("", "", False, 0)
+        self.until_ms = 0
+        """When the present wait at `gate` ends."""
+
+    def is_full(self, count: int) -> bool:
+        """Return whether a lane with this many entries has a whole batch."""
+        return count >= self.size or self.bytes >= MAX_BATCH_BYTES
+
+
 class QueueLanes:
     """The totals of one queue's lanes."""
 
@@ -109,6 +136,8 @@ class QueueLanes:
         """The heads that are in the ready queue."""
         self.for_keys = self.for_limits = 0
         """The executions of the lanes that wait at a concurrency key, and at a named limit."""
+        self.for_batches = 0
+        """The executions of the lanes that wait for more."""
         self.claimed: set[Needs] = set()
         """The `Lane.needs` that claims have met lately, so that a worker can be expected."""
         self.first_promised: Lane | None = None
@@ -121,7 +150,7 @@ class QueueLanes:
     @property
     def behind_offers(self) -> int:
         """The executions that may follow the offered heads at once."""
-        return self.total - self.offered - self.for_keys - self.for_limits
+        return self.total - self.offered - self.for_keys - self.for_limits - self.for_batches
 
     def add(self, due_ms: int) -> None:
         """Count an execution."""
@@ -156,6 +185,7 @@ class Lane:
             "_added",
             "_entries",
             "_heap",
+            "batch",
             "gate",
             "gates",
             "has_one_cost",
@@ -178,6 +208,7 @@ class Lane:
         self.gates = gates
         """Those of its named limits."""
         self.key_gate: Gate | None = None
+        self.batch: Gathering | None = None
         self.home = home
         """Its most specific gate. Lanes of one home go in due order, and homes take turns."""
         self.head: Entry | None = None
@@ -201,6 +232,11 @@ class Lane:
         """The entries behind the head. Those that are not in `_entries` have been removed."""
         self._entries: dict[int, Entry] = {}
 
+    @property
+    def batch_count(self) -> int:
+        """The most executions that go with its head, including that."""
+        return 1 if self.batch is None else min(self.size, self.batch.size)
+
     def rank(self) -> Rank:
         """Return its place at a gate: by urgency, priority, its home's turn and due time."""
         assert self.head is not None
@@ -212,11 +248,19 @@ class Lane:
         assert self.head is not None
         return self.head.uses[self.gates.index(gate)]
 
+    def oldest_due_ms(self) -> int:
+        """Return the earliest due time of its entries, by looking at each."""
+        assert self.head is not None
+        return min([one.order[1] for one in [self.head, *self._entries.values()]])
+
     def add(self, entry: Entry) -> None:
         """Add an entry. If that becomes the head, the lane must be neither offered nor waiting."""
         self.size += 1
         self._added += 1
         entry.number = self._added
+        if self.batch is not None:
+            entry.bytes = delivery_bytes(entry.execution)
+            self.batch.bytes += entry.bytes
         head = self.head
         if head is None or entry.order < head.order:
             self.head = entry
@@ -229,6 +273,8 @@ class Lane:
     def remove(self, entry: Entry) -> None:
         """Remove an entry. If that is the head, the lane must be neither offered nor waiting."""
         self.size -= 1
+        if self.batch is not None:
+            self.batch.bytes -= entry.bytes
         if entry is not self.head:
             del self._entries[entry.number]
             if len(self._heap) > 2 * self.size + _STALE_ALLOWED:
@@ -241,6 +287,7 @@ class Lane:
     def clear(self) -> None:
         """Drop what refers back to it."""
         self.head = self.gate = self.key_gate = None
+        self.batch = None
         self._entries.clear()
         for gate in self.gates:
             gate.line, gate.aside = [], None

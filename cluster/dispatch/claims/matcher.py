@@ -278,7 +278,7 @@ class ClaimMatcher:
                 left -= len(taken)
             else:
                 taken, looked = self._limits.take(
-                    limiter, min(most, left), left, offered, tasks, only_resumptions, now_ms
+                    limiter, min(most, left), left, request, only_resumptions, now_ms
                 )
                 left -= looked
             if queue in self._ready.without_room.gates:

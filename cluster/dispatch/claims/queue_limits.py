@@ -17,19 +17,22 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gatekeeper import Gatekeeper
+from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, Entry
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.admission import uses_of
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import PAUSED
-from timeball.wheel import ReadySets, Tasks, Timer, TimingWheel
+from timeball.wheel import ReadySets, Timer, TimingWheel
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -181,13 +184,13 @@ class QueueLimits:
         return self._limiters.get(queue)
 
     def push(self, executions: Sequence[Execution]) -> None:
-        """Make due executions ready. Those that use named limits go through their lanes."""
+        """Make due executions ready. Those with named limits or a batch go through lanes."""
         now_ms, plain = 0, []
         for execution in executions:
             job = execution.job
             if job.options is not NO_OPTIONS or execution.table is not None:
                 now_ms = now_ms or self._now_ms()
-                if uses := uses_of(execution, now_ms):
+                if (uses := uses_of(execution, now_ms)) or batch_size(execution) > 1:
                     if job.queue not in self._limiters:
                         self._limiters[job.queue] = QueueLimiter(self._state, job.queue)
                     self.gates.add(execution, uses, now_ms)
@@ -235,16 +238,16 @@ class QueueLimits:
         limiter: QueueLimiter,
         limit: int,
         looks: int,
-        offered: frozenset[str],
-        tasks: Tasks,
+        request: ClaimRequest,
         only_resumptions: bool,
         now_ms: int,
     ) -> tuple[list[Execution], int]:
         """Take up to `limit` executions for a claim, examining at most `looks`.
 
         Those that a key does not allow wait in their lanes. Also returns how many were examined.
+        If the claim asks for it, a batch counts as one. A first batch may exceed `looks`.
         """
-        queue = limiter.queue
+        queue, offered, tasks = limiter.queue, request.offered, request.tasks
         if not limiter.limits_keys and queue not in self._ready.lanes:
             executions = self._ready.take(
                 queue, limit, offered, tasks, MAX_CLAIM_BYTES, only_resumptions
@@ -253,21 +256,52 @@ class QueueLimits:
             return executions, len(executions)
         taken: list[Execution] = []
         looked, free_bytes = 0, MAX_CLAIM_BYTES
-        while len(taken) < limit:
+        while len(taken) < limit and looked < looks:
             # The next of a lane may rank above all that is ready.
             wanted = 1 if self.behind_offers(queue) else limit - len(taken)
+            wanted = min(wanted, self._room(limiter, only_resumptions, now_ms))
             step = min(wanted, looks - looked)
             found = self._ready.take(queue, step, offered, tasks, free_bytes, only_resumptions)
             if not found:
                 break
             looked += len(found)
             for execution in found:
-                if self.gates.admit(execution, now_ms):
-                    limiter.bind((execution,))
-                    taken.append(execution)
-                    free_bytes -= delivery_bytes(execution)
+                entry = self.gates.entries.get(execution)
+                count = 1 if entry is None else entry.lane.batch_count
+                if request.batches and taken and count > 1 and looked + count - 1 > looks:
+                    self._ready.push((execution,))  # for a claim that can take it whole
+                    return taken, looked
+                if not self.gates.admit(execution, now_ms):
+                    continue
+                most = self._room(limiter, only_resumptions, now_ms)
+                most = min(most, count, count if request.batches else limit - len(taken))
+                limiter.bind((execution,))
+                batch = [execution] if entry is None else self._batch(limiter, entry, most, now_ms)
+                taken += batch
+                looked += len(batch) - 1
+                limit += len(batch) - 1 if request.batches else 0
+                for one in batch:
+                    free_bytes -= delivery_bytes(one)
             self._run(now_ms, len(found), queue)
         return taken, looked
+
+    def _room(self, limiter: QueueLimiter, only_resumptions: bool, now_ms: int) -> int:
+        return limiter.room_for_resumptions() if only_resumptions else limiter.room(now_ms)
+
+    def _batch(
+        self, limiter: QueueLimiter, first: Entry, most: int, now_ms: int
+    ) -> list[Execution]:
+        """Return an admitted execution, and bind those that follow it into its batch."""
+        batch, size = [first.execution], first.bytes
+        for _ in range(most - 1):
+            entry = self.gates.follower(first.lane, now_ms) if size < MAX_BATCH_BYTES else None
+            if entry is None:
+                break
+            if self.gates.bind(entry, now_ms):
+                limiter.bind((entry.execution,))
+                batch.append(entry.execution)
+                size += entry.bytes
+        return batch
 
     def ahead(
         self, limiter: QueueLimiter, executions: Sequence[Execution], now_ms: int

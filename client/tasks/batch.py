@@ -1,0 +1,335 @@
+"""`BatchTask`: a function that takes a list, and whose jobs each have one of its items.
+
+It is a task of one item. A job that arrives alone runs like any other, as a list of one. For a call
+with several jobs, see `handlers.batches`.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import inspect
+import os
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial, reduce
+from typing import Any, Protocol, TypeVar, Union, overload
+
+import msgspec
+
+from timeball.client.api.sync_client import run_sync
+from timeball.client.handlers.batches import OUTCOMES_NOTE, Outcomes, is_about_each
+from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
+from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.executors import RunIn, is_async
+from timeball.client.handlers.outcomes import ResultNotStored, encode_result
+from timeball.client.handlers.run_hooks import TaskRun, closing_hooks, logging_errors
+from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
+from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
+from timeball.client.messages.validation import suggestion
+from timeball.client.tasks.definition import Task
+from timeball.client.tasks.envelope import envelope_of
+from timeball.client.tasks.step_arguments import (
+    decode_with_parents,
+    read_parents,
+    read_parents_blocking,
+)
+from timeball.client.values.annotations import fields_of, members, resolve, signature_of
+from timeball.client.values.value_types import item_type
+from timeball.client.workflows.steps import INPUTS
+
+T = TypeVar("T")
+R = TypeVar("R")
+_MAX_PLAIN_KEY = 100
+
+
+class BatchTask(Task[[T], R]):
+    """The task of `App.batch`. `enqueue` takes one item, and its job has that item's result."""
+
+    def __init__(
+        self, function: Callable[..., Any], batch: Batch, per: Sequence[str], **settings: Any
+    ) -> None:
+        name = settings["name"]
+        settings["options"] = {**settings["options"], "batch": batch}
+        super().__init__(_for_one_item(function, name), **settings)
+        self._of_list = function
+        (self._argument,) = self._parameters.signature.parameters
+        self._per = [path.split(".") for path in per]
+        item = self._parameters.type_of(self._argument).kind
+        fields = fields_of(item)
+        for first, *_ in self._per:
+            if fields is not None and first not in fields and not hasattr(item, first):
+                raise TypeError(
+                    f"task {name!r}: batches are per {first!r}, but its items have no such "
+                    f"field{suggestion(first, fields)}"
+                )
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the function directly with a list, without creating jobs."""
+        return self._of_list(*args, **kwargs)
+
+    def _call_options(
+        self, options: Mapping[str, Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Mapping[str, Any]:
+        item = args[0] if args else kwargs.get(self._argument)
+        options = super()._call_options(options, args, kwargs) if "limits" in options else options
+        return self._with_key(options, item)
+
+    def _step_options(
+        self, options: dict[str, Any], sent: Mapping[str, Any], later: Collection[str]
+    ) -> Mapping[str, Any]:
+        if self._per and later:
+            raise TypeError(
+                f"{self.name}: its batches are per a field of the item, which is another step's "
+                "output and so not known yet; enqueue it from that step with context.follow_up"
+            )
+        return self._with_key(super()._step_options(options, sent, later), sent.get(self._argument))
+
+    def _with_key(self, options: Mapping[str, Any], item: object) -> Mapping[str, Any]:
+        if not self._per or (batch := options.get("batch")) is None:
+            return options
+        try:
+            values = [reduce(_field, path, item) for path in self._per]
+            key = values[0] if len(values) == 1 else None
+            if type(key) is not str or key.startswith("[") or not key.isprintable():
+                key = msgspec.json.encode(values, order="deterministic").decode()
+        except (AttributeError, LookupError, TypeError, UnicodeError) as error:
+            raise TypeError(
+                f"{self.name}: each item needs a string, a number or similar data in "
+                f"{', '.join(map('.'.join, self._per))}, which its batches are per ({error!r})"
+            ) from None
+        if self.sensitive or len(key) > _MAX_PLAIN_KEY:
+            key = hashlib.sha256(key.encode()).hexdigest()
+        return {**options, "batch": Batch(batch.size, batch.wait_ms, key)}
+
+    def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
+        alone = super()._handler(run_in)
+        return partial(_handle_async if is_async(self.function) else _handle_plain, self, alone)
+
+    async def _handle_call(self, call: ExecutionContext, blocking: bool) -> None:
+        """Call the function for the jobs of `call`, each between its hooks."""
+        jobs: list[ExecutionContext] = call.notes[BATCH_NOTE]
+        outcomes: Outcomes = {}
+        call.notes[OUTCOMES_NOTE] = outcomes
+        hooks = _JobHooks(self, jobs, blocking)
+        live, items = [], []
+        try:
+            for job in jobs:
+                try:
+                    if hooks.runs:
+                        await hooks.before(job)
+                    args = self._simple.decode(job.delivery.payload)
+                    items.append((args or await self._decode(job, blocking))[self._argument])
+                    live.append(job)
+                except (Exception, Snooze) as error:  # noqa: BLE001 (it is that job's outcome)
+                    outcomes[job.token] = error
+            results = await self._results(call, live, items, blocking) if live else []
+        except BaseException as error:
+            is_theirs = not call.is_interrupted and (len(live) == 1 or is_about_each(error, call))
+            if is_theirs and isinstance(error, Exception):
+                outcomes |= dict.fromkeys([job.token for job in live], error)
+            if not isinstance(error, GeneratorExit):  # the event loop has been closed
+                await hooks.after(outcomes, error)
+            raise
+        for job, result in zip(live, results, strict=True):
+            if job.follow_ups is not None:
+                job.follow_ups.finish_blocking() if blocking else await job.follow_ups.finish()
+            outcomes[job.delivery.token] = None if result is None else self._outcome(result)
+            if hooks.runs and not isinstance(result, BaseException):
+                hooks.runs[job].result = result
+        await hooks.after(outcomes, None)
+
+    async def _decode(self, job: ExecutionContext, blocking: bool) -> dict[str, Any]:
+        if self.sensitive:
+            mark_sensitive(job, self.sensitive)
+        envelope = envelope_of(job.payload)
+        if INPUTS not in envelope.args or job.step is None:
+            return self._parameters.decode(envelope.args, envelope.types)
+        parents = read_parents_blocking(job) if blocking else await read_parents(job)
+        return decode_with_parents(self._parameters, envelope, parents)
+
+    async def _results(
+        self, call: ExecutionContext, jobs: list[ExecutionContext], items: list[Any], blocking: bool
+    ) -> Sequence[object]:
+        function: Callable[[], Any] = partial(self._of_list, items)
+        if self.sensitive:  # the error of one job may quote the item of another
+            mark_sensitive(call, self.sensitive, {self._argument: items})
+            for job in jobs:
+                job.notes[MASKER_NOTE] = call.notes[MASKER_NOTE]
+        if self._limits is not None:
+            limited = self._limits.call if blocking else self._limits.call_async
+            function = partial(limited, function, call)
+        try:
+            with _as_batch(jobs, call):
+                returned = function() if blocking else await function()
+        except Snooze as snooze:
+            return [snooze] * len(jobs)
+        finally:
+            for job in jobs if call.retry_on is not None else ():
+                job.retry_on = call.retry_on
+        return _one_each(returned, len(jobs))
+
+    def _outcome(self, result: object) -> msgspec.Raw | BaseException:
+        if isinstance(result, BaseException):
+            return result
+        try:
+            return encode_result(self._result_type.encode(result))
+        except ResultNotStored as error:
+            return error
+
+
+class _JobHooks:
+    """Calls a task's hooks for each job of a call. `runs` is empty if it has none."""
+
+    def __init__(self, task: Task[..., Any], jobs: list[ExecutionContext], blocking: bool) -> None:
+        self._hooks, self._pid = task._hooks, os.getpid()
+        self._caller = None if blocking else AsyncCaller()
+        self.runs = {job: TaskRun(task, job) for job in jobs} if self._hooks.of_run else {}
+
+    async def before(self, job: ExecutionContext) -> None:
+        for hook in self._hooks.of_run.get("before_run", ()):
+            await self._call(hook, self.runs[job])
+
+    async def after(self, outcomes: Outcomes, error: BaseException | None) -> None:
+        """A job without an outcome gets only `after_run`, with the call's `error`."""
+        for job, run in self.runs.items() if os.getpid() == self._pid else ():
+            outcome = outcomes.get(job.token, error)
+            if isinstance(outcome, BaseException):
+                run.result, run.error = None, outcome
+            for kind, hook in closing_hooks(self._hooks, run, may_fail=job.token in outcomes):
+                with logging_errors(kind, hook, run):
+                    await self._call(hook, run)
+
+    async def _call(self, hook: Hook, run: TaskRun) -> None:
+        if self._caller is None:
+            call_blocking(hook, run)
+        else:
+            await self._caller.call(hook, run)
+
+
+class BatchDecorator(Protocol):
+    """What `App.batch` returns."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException]]], /
+    ) -> BatchTask[T, R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Sequence[R | BaseException]], /
+    ) -> BatchTask[T, R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, None] | None], /
+    ) -> BatchTask[T, None]: ...
+
+
+def checked_batch(size: object, wait: object, per: object) -> tuple[Batch, tuple[str, ...]]:
+    """Validate the arguments of `App.batch`. Raises TypeError or ValueError."""
+    if type(size) is not int or not 1 <= size <= MAX_BATCH:
+        raise ValueError(f"the size of a batch must be 1 to {MAX_BATCH}, got {size!r}")
+    if not isinstance(wait, timedelta):
+        raise TypeError(f"the wait of a batch takes a timedelta, got {wait!r}")
+    if not 0 <= (wait_ms := wait // timedelta(milliseconds=1)) <= MAX_DELAY_MS:
+        raise ValueError(f"the wait of a batch is out of range, got {wait!r}")
+    paths = tuple(per) if isinstance(per, list | tuple) else () if per is None else (per,)
+    if not all(isinstance(path, str) and path for path in paths):
+        raise TypeError(f'per takes names of fields of the item, such as "index"; got {per!r}')
+    return Batch(size, wait_ms), paths
+
+
+def _handle_plain(task: BatchTask[Any, Any], alone: Any, context: ExecutionContext) -> object:
+    if BATCH_NOTE not in context.notes:
+        return alone(context)
+    return run_sync(task._handle_call(context, blocking=True))
+
+
+async def _handle_async(task: BatchTask[Any, Any], alone: Any, context: ExecutionContext) -> object:
+    if BATCH_NOTE not in context.notes:
+        return await alone(context)
+    return await task._handle_call(context, blocking=False)
+
+
+def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]:
+    """Return a function of one item, with the types of one. Raises TypeError."""
+    signature = signature_of(function)
+    parameters = list(signature.parameters.values())
+    try:
+        listed = resolve(function, parameters[0].annotation) if len(parameters) == 1 else None
+        returned = resolve(function, signature.return_annotation)
+    except NameError as error:
+        raise TypeError(
+            f"task {task!r}: cannot resolve {error.name!r} in its annotations; define or import it "
+            "at module level, before the task and outside of `if TYPE_CHECKING`"
+        ) from None
+    item = Any if listed in (Any, list) else item_type(listed)
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if item is None or is_generator or parameters[0].kind > parameters[0].POSITIONAL_OR_KEYWORD:
+        raise TypeError(
+            f"task {task!r}: a batch function takes one list and returns a list or None, as in "
+            "def index(documents: list[Document]) -> None"
+        )
+    name = parameters[0].name
+
+    def plain(**kwargs: Any) -> object:
+        with _as_batch([CURRENT.get()]):
+            return _only(function([kwargs[name]]))
+
+    async def awaited(**kwargs: Any) -> object:
+        with _as_batch([CURRENT.get()]):
+            return _only(await function([kwargs[name]]))
+
+    one = functools.wraps(function)(awaited if is_async(function) else plain)
+    parameter = inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=item)
+    vars(one)["__signature__"] = inspect.Signature([parameter], return_annotation=_result(returned))
+    return one
+
+
+def _result(returned: Any) -> Any:
+    """Return the type of one job's result, given the function's return type."""
+    if returned is type(None):
+        return None
+    kinds = members(item_type(returned) or Any)
+    values = [x for x in kinds if not (isinstance(x, type) and issubclass(x, BaseException))]
+    if type(None) in members(returned) or not values:
+        values.append(type(None))
+    return Union[tuple(values)]  # noqa: UP007 (`|` takes no sequence)
+
+
+@contextmanager
+def _as_batch(jobs: list[ExecutionContext], call: ExecutionContext | None = None) -> Iterator[None]:
+    """Make `jobs` the `batch` of their contexts, which then refuse durable calls."""
+    all_jobs = None if call is None else call.notes[BATCH_NOTE]
+    for context in jobs if call is None else (call, *jobs):
+        context.notes[BATCH_NOTE] = jobs
+    try:
+        yield
+    finally:
+        for job in jobs:
+            del job.notes[BATCH_NOTE]
+        if call is not None:
+            call.notes[BATCH_NOTE] = all_jobs
+
+
+def _one_each(returned: Any, count: int) -> Sequence[object]:
+    """Return a result or an error for each job, given what the function has returned."""
+    if returned is None:
+        return [None] * count
+    is_list = isinstance(returned, list | tuple)
+    if is_list and len(returned) == count:
+        return list(returned)
+    what = f"{len(returned)} values" if is_list else f"a {type(returned).__name__}"
+    remedy = "return None, or a list with a result or an exception for each item"
+    return [ResultNotStored(f"it returned {what} for {count} items; {remedy}")] * count
+
+
+def _only(returned: object) -> object:
+    (result,) = _one_each(returned, 1)
+    if isinstance(result, BaseException):
+        raise result
+    return result
+
+
+def _field(value: Any, name: str) -> Any:
+    return value[name] if isinstance(value, Mapping) else getattr(value, name)

@@ -1,0 +1,133 @@
+"""Joins the leases of a batch into one call, and reports each when the call has ended.
+
+The call takes one slot. If it fails as a whole, calls for its halves follow in that slot, until the
+jobs to blame are alone. Each call has the whole timeout. See `handlers.batches` for the handler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container
+from contextlib import ExitStack
+
+from timeball.client.handlers.batches import begin_call, end_call, halves
+from timeball.client.handlers.context import ExecutionCancelled
+from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.messages import stored_size
+from timeball.client.store.references import places_in
+from timeball.client.worker.lease import NEVER_MS, BatchCall, Lease, Outcome
+from timeball.client.worker.signals import is_caused_by_signal
+from timeball.client.worker.slots import SlotEnvironment, Slots
+from timeball.client.worker.transfers import Transfers
+
+MAX_STORED_BYTES = 64 * 1024 * 1024
+"""A call gets no further job once its values from the object store have reached this size."""
+
+
+def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
+    """Return leases in order, with one `BatchCall` in place of those that can share it."""
+    groups: list[list[Lease]] = []
+    growing: dict[object, list[Lease]] = {}
+    stored_bytes: dict[object, int] = {}
+    for lease in leases:
+        delivery = lease.delivery
+        if (batch := delivery.batch) is None or delivery.task not in batch_tasks:
+            groups.append([lease])
+            continue
+        key = (delivery.task, batch, delivery.timeout_ms)
+        group = growing.get(key)
+        if group is None or len(group) >= batch.size or stored_bytes[key] >= MAX_STORED_BYTES:
+            group = growing[key] = []
+            groups.append(group)
+            stored_bytes[key] = 0
+        group.append(lease)
+        if lease.needs_store:
+            values = [delivery.payload, *(at[name] for at, name in places_in(delivery.payload))]
+            stored_bytes[key] += sum(map(stored_size, values))
+    return [group[0] if len(group) == 1 else BatchCall(group, []) for group in groups]
+
+
+class BatchCalls:
+    """What happens before and after the handler of a `BatchCall`, in the worker's loop."""
+
+    def __init__(self, slots: Slots, environment: SlotEnvironment, transfers: Transfers) -> None:
+        self._slots = slots
+        self._keeper = environment.keeper
+        self._access = environment.access
+        self._transfers = transfers
+
+    async def begin(self, call: BatchCall) -> None:
+        """Start the jobs of a call, and load their values. Raises if none of them is left."""
+        call.began_s, call.started = call.slot_taken_s, True
+        call.context.worker_access = self._access
+        for job in call.jobs:
+            try:
+                self._slots.begin(job)
+            except ExecutionCancelled as error:
+                self._slots.report(job, error)
+        if loading := [job for job in call.jobs if job.needs_store and not job.finished]:
+            with ExitStack() as stack:
+                for job in call.jobs:
+                    stack.enter_context(self._keeper.timeout_paused(job))
+                await asyncio.gather(*map(self._load, loading))
+        call.jobs = [job for job in call.jobs if not job.finished]
+        if not call.jobs or call.context.is_interrupted:
+            raise ExecutionCancelled
+        begin_call(call.context, [job.context for job in call.jobs])
+
+    async def _load(self, job: Lease) -> None:
+        try:
+            await self._transfers.load_values(job)
+            job.needs_store = False
+        except (Exception, Snooze) as error:  # noqa: BLE001 (it is that job's outcome)
+            self._report(job, error)
+
+    def end(self, call: BatchCall, ended: object) -> None:
+        """Report the jobs that have an outcome, and start the next call for the others."""
+        slots, context = self._slots, call.context
+        now_s = slots.end(call)
+        outcomes = end_call(context, ended) if BATCH_NOTE in context.notes else {}
+        parts, call.later = call.later, []
+        jobs, call.jobs = [job for job in call.jobs if not job.finished], []
+        is_stopping = context.is_interrupted and bool(context.stopping)
+        if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
+            jobs += [job for part in parts for job in part]
+            parts = []
+            for job in jobs:
+                job.context.stop()
+        undecided = []
+        for job in jobs:
+            if job.delivery.timeout_ms:
+                job.check_timeout(int(now_s * 1_000))
+            own = job.context
+            if isinstance(own.error, AttemptTimedOut) and isinstance(context.error, AttemptTimedOut):
+                own.error.stack, own.error.threads = context.error.stack, context.error.threads
+            if job.delivery.token in outcomes:
+                self._report(job, outcomes[job.delivery.token])
+            elif own.is_interrupted:
+                slots.report(job, ExecutionCancelled())
+            else:
+                undecided.append(job)
+        self._pause_timeouts(undecided)
+        parts += halves(undecided)
+        if not parts:
+            slots.finish(call, None)
+            return
+        following = BatchCall(parts.pop(), parts)
+        for job in following.jobs:
+            if job.delivery.timeout_ms:
+                job.start_timeout(self._keeper.now_ms())
+                self._keeper.beat_by(job, job.beat_due_ms)
+        slots.hand_over(call, following)
+
+    def _pause_timeouts(self, jobs: list[Lease]) -> None:
+        for job in jobs:
+            if job.delivery.timeout_ms:
+                job.limit_ms = NEVER_MS
+                self._keeper.beat_by(job, self._keeper.now_ms())  # which moves its deadline
+
+    def _report(self, job: Lease, outcome: Outcome) -> None:
+        if isinstance(outcome, Snooze):
+            outcome = job.context.start_durable().end(outcome)
+        self._slots.report(job, outcome)
