@@ -38,6 +38,7 @@ from timeball.client.messages import ApiKeyRole as ApiKeyRole
 from timeball.client.messages import ApiKeyView as ApiKeyView
 from timeball.client.messages import At as At
 from timeball.client.messages import AtRule as AtRule
+from timeball.client.messages import Batch as Batch
 from timeball.client.messages import BulkAction as BulkAction
 from timeball.client.messages import BulkPreview as BulkPreview
 from timeball.client.messages import CheckpointView as CheckpointView
@@ -156,6 +157,7 @@ if TYPE_CHECKING:
     from timeball.client.outbox.outbox import OutboxStatus as OutboxStatus
     from timeball.client.outbox.table import StoredRow as StoredRow
     from timeball.client.tasks import App as App
+    from timeball.client.tasks import BatchTask as BatchTask
     from timeball.client.tasks import Envelope as Envelope
     from timeball.client.tasks import InvalidArguments as InvalidArguments
     from timeball.client.tasks import SyncTaskJob as SyncTaskJob
@@ -203,7 +205,8 @@ _LAZY = {
     "outbox.errors": "NotCommitted RowRefused",
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
-    "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
+    "tasks": "App BatchTask Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob "
+    "UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
     "times": "ScheduleWarning",

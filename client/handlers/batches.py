@@ -57,7 +57,7 @@ def begin_call(call: ExecutionContext, jobs: list[ExecutionContext]) -> None:
         own["headers"] = headers
     if names := names_in(payloads[0]):
         own["sensitive"] = sorted(names)
-        own["args"] = dict.fromkeys(names, [arguments_in(payload) for payload in payloads])
+        own["args"] = {min(names): [arguments_in(payload) for payload in payloads]}
 
 
 def is_about_each(error: BaseException, call: ExecutionContext) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -20,7 +20,7 @@ from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
-from timeball.client.handlers.durable_methods import Durable, DurableMethods
+from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
@@ -281,6 +281,11 @@ class ExecutionContext(DurableMethods):
         """The workflow's id and this step's name; None outside a workflow."""
         return self.delivery.step
 
+    @property
+    def batch(self) -> Sequence[ExecutionContext]:
+        """In a batch function, the context of each item's job, in order; else only this one."""
+        return tuple(self.notes.get(BATCH_NOTE, (self,)))
+
     def follow_up(self, *jobs: FollowUp | Iterable[FollowUp]) -> None:
         """Create these one-time jobs if this attempt succeeds: ``follow_up(send.step("ann"))``.
 
@@ -302,6 +307,11 @@ class ExecutionContext(DurableMethods):
 
     def start_durable(self) -> Durable:
         """Return `durable`, which is created on first use (for the worker)."""
+        if BATCH_NOTE in self.notes:
+            raise NonRetryable(
+                "a batch function cannot make durable calls, because its jobs may be retried in "
+                "other batches; make them in a task that calls this one, or in a follow-up"
+            )
         if self.durable is None:
             create = self._access().durable
             assert create is not None

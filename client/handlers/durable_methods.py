@@ -49,6 +49,10 @@ class Scope:
     is_passive: bool
 
 
+BATCH_NOTE = "batch"
+"""In the notes of a context, the contexts of the jobs that share its call."""
+
+
 class Suspended(BaseException):
     """Unwinds a plain handler whose execution suspends. An async one is cancelled instead.
 
@@ -69,7 +73,7 @@ class Snooze(Suspended):
         super().__init__(self.delay_ms)
         warn_if_meant_as_seconds(delay_ms, "Snooze")
         context = EXECUTION.get(None)
-        if context is not None and context.worker_access is not None:
+        if context and context.worker_access is not None and BATCH_NOTE not in context.notes:
             context.start_durable().expect(self)
 
 

@@ -22,6 +22,7 @@ from timeball.client.handlers.context import (
     masker_of,
 )
 from timeball.client.handlers.exits import HandlerExited
+from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import (
     MAX_BACKTRACE,
     MAX_DELAY_MS,
@@ -128,6 +129,8 @@ def is_last_attempt(context: ExecutionContext) -> bool:
 
 def is_final(error: BaseException, context: ExecutionContext) -> bool:
     """Return whether an attempt that fails with this error is the execution's last."""
+    if context.delivery.batch is not None and isinstance(error, AttemptTimedOut):
+        return False
     return (
         is_last_attempt(context)
         or error_type_of(error) in context.delivery.non_retryable_errors

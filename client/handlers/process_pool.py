@@ -37,6 +37,7 @@ import msgspec
 
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_tree
+from timeball.client.handlers.batches import for_process
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
@@ -148,7 +149,7 @@ class ProcessPool:
         `raise_if_cancelled` raises if the handler ended because it was interrupted.
         """
         run = Run(
-            pickle.dumps(scoped(function)),
+            pickle.dumps(scoped(for_process(function, context))),
             msgspec.msgpack.encode(context.delivery),
             self._worker,
             logging.root.level,

@@ -114,7 +114,7 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
         raise
     finally:
         if os.getpid() == pid:  # else a child that the task forked is exiting
-            for kind, hook in _closing_hooks(hooks, run):
+            for kind, hook in closing_hooks(hooks, run):
                 with logging_errors(kind, hook, run):
                     call_blocking(hook, run)
 
@@ -136,7 +136,7 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
         raise
     finally:
         if not isinstance(run.error, GeneratorExit):  # the event loop has been closed
-            for kind, hook in _closing_hooks(hooks, run):
+            for kind, hook in closing_hooks(hooks, run):
                 with logging_errors(kind, hook, run):
                     await caller.call(hook, run)
 
@@ -186,13 +186,16 @@ async def _succeeded(run: TaskRun, result: object, blocking: bool) -> object:
     return result
 
 
-def _closing_hooks(hooks: Hooks, run: TaskRun) -> Iterator[tuple[HookKind, Hook]]:
+def closing_hooks(
+    hooks: Hooks, run: TaskRun, may_fail: bool = True
+) -> Iterator[tuple[HookKind, Hook]]:
+    """Yield the hooks to call after the function. Without `may_fail`, the attempt goes on."""
     context = run.context
     if context.error is not None:
         run.result, run.error = None, context.error
     elif context.suspending or isinstance(run.error, Suspended):
         run.result = run.error = None
-    if run.error is not None and _is_failure(run.error, context):
+    if may_fail and run.error is not None and _is_failure(run.error, context):
         kind = claim_failure(context, is_final(run.error, context))
         if kind is not None:
             yield from ((kind, hook) for hook in hooks.of_run.get(kind, ()))

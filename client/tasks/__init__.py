@@ -13,6 +13,7 @@ The job's payload is an `Envelope`, which programs in other languages can also c
 
 from timeball.client.tasks.app import App
 from timeball.client.tasks.arguments import InvalidArguments
+from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.decorator import task
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.enqueue import CallArguments
@@ -22,6 +23,7 @@ from timeball.client.tasks.routing import TaskRoute, UnknownTask
 
 __all__ = [
     "App",
+    "BatchTask",
     "CallArguments",
     "Envelope",
     "InvalidArguments",

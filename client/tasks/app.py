@@ -9,6 +9,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -24,6 +25,7 @@ from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
+from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.limits import LimitMethods
@@ -182,12 +184,47 @@ class App(HookMethods, QueueMethods, LimitMethods):
         define = partial(self._define, name, aliases, given)
         return define if function is None else define(function)
 
+    def batch(
+        self,
+        *,
+        size: int,
+        wait: timedelta = timedelta(seconds=1),
+        per: str | Sequence[str] | None = None,
+        name: str | None = None,
+        aliases: Sequence[str] = (),
+        **options: Unpack[TaskDefaults],
+    ) -> BatchDecorator:
+        """Turn a function of a list into a task whose jobs each have one item of it.
+
+        The function returns None, or a list with a result or an exception for each item. If it
+        raises, it is called again with halves of the list, to find the items that are to blame.
+
+        Args:
+            size: The most items in one call, up to 1,000.
+            wait: How long the first item waits for others.
+            per: The field, or the fields, in which the items of one call are equal.
+            name: As for `task`.
+            aliases: As for `task`.
+            **options: As for `task`. They apply to each job, and the timeouts to each call.
+
+        Raises:
+            TypeError: The function does not take one list, or an option is unknown.
+            ValueError: `size` or `wait` is out of range, or the name is taken.
+        """
+        batch, paths = checked_batch(size, wait, per)
+        for option in options.keys() & {"schedule", "batch"}:
+            raise TypeError(f"a batch task takes no {option}: its jobs each need an item")
+        given = with_ms_names(options, TaskKeywords.__annotations__)
+        make = partial(BatchTask, batch=batch, per=paths)
+        return cast("BatchDecorator", partial(self._define, name, aliases, given, make=make))
+
     def _define(
         self,
         name: str | None,
         aliases: Sequence[str],
         given: Mapping[str, Any],
         function: Callable[..., Any],
+        make: Callable[..., Task[..., Any]] = Task,
     ) -> Task[..., Any]:
         if not callable(function):
             raise TypeError(f"expected a function, got {function!r}; write @app.task(name=...)")
@@ -203,7 +240,7 @@ class App(HookMethods, QueueMethods, LimitMethods):
         if "schedule" in options:
             options["schedule"] = without_pile_up(options["schedule"])
         settings = {key: options.pop(key) for key in RunSettings.__annotations__ if key in options}
-        task = Task(
+        task = make(
             function,
             name=name or qualified_name(function, self.name),
             aliases=aliases,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -238,8 +238,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             )
         payload = self._envelope(args, kwargs)
         options: Mapping[str, Any] = self.options
-        if "limits" in options:
-            options = with_call_limits(options, self._parameters, args, kwargs)
+        if "limits" in options or "batch" in options:
+            options = self._call_options(options, args, kwargs)
         if "schedule" in self.declared_options and (forms := self._declarations(payload)):
             create = partial(self._submit_declared, client, forms, payload, options)
             return self._bound(client, create, is_declared=True)
@@ -385,8 +385,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                     "client.put_job(name, schedule=..., steps=workflow.steps)"
                 )
             del options["schedule"]
-        if limits := options.get("limits"):
-            options["limits"] = limits_of_call(limits, self._parameters, sent, inputs)
+        options = dict(self._step_options(options, sent, inputs))
         for guard in guards.ACTIVE:
             guard.note_task(self)
         call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
@@ -472,9 +471,23 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             )
         args, kwargs = (call, {}) if isinstance(call, tuple) else ((), dict(call))
         payload = self._envelope(args, kwargs)
-        if "limits" in options:
-            options = with_call_limits(options, self._parameters, args, kwargs)
+        if "limits" in options or "batch" in options:
+            options = self._call_options(options, args, kwargs)
         return NewJob(payload=payload, **options)
+
+    def _call_options(
+        self, options: Mapping[str, Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Mapping[str, Any]:
+        """Return the options with what depends on the arguments of a call."""
+        return with_call_limits(options, self._parameters, args, kwargs)
+
+    def _step_options(
+        self, options: dict[str, Any], sent: Mapping[str, Any], later: Collection[str]
+    ) -> Mapping[str, Any]:
+        """Like `_call_options`. `later` names the arguments that are other steps' results."""
+        if limits := options.get("limits"):
+            options["limits"] = limits_of_call(limits, self._parameters, sent, later)
+        return options
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
         may_be_simple = self._limits is None and not self.sensitive

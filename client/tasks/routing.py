@@ -19,6 +19,7 @@ from timeball.client.messages import (
     Delivery,
 )
 from timeball.client.tasks.app import App
+from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
@@ -56,6 +57,7 @@ class TaskRoute:
         shapes = sorted((name, each.fit.shape) for name, each in self._tasks.items())
         self.code = digest(repr(shapes).encode())
         """Equal for workers that accept the same jobs."""
+        self.batch_tasks = {name for name, x in self._tasks.items() if isinstance(x, BatchTask)}
         apps = {each.app for each in tasks if each.app is not None and each.app.version}
         self.tags = tuple(sorted({f"{VERSION_TAG}{app.name}@{app.version}" for app in apps}))
 

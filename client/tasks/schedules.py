@@ -35,7 +35,6 @@ from timeball.client.tasks.declared_job import (
     without_pile_up,
 )
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.tasks.limits import with_call_limits
 from timeball.client.tasks.options import warn_if_seconds
 from timeball.client.times import caller_level, normalized
 
@@ -265,7 +264,7 @@ def _options(
         raise TypeError(
             f"{task.name}: {extra} does not apply to a schedule; use with_options({extra}=None)"
         )
-    given = with_call_limits(task.options, task._parameters, args, kwargs)
+    given = task._call_options(task.options, args, kwargs or {})
     options = {k: v for k, v in given.items() if k in DECLARABLE and v is not None}
     return {**options, "schedule": schedule if task.app is None else without_pile_up(schedule)}
 

@@ -73,6 +73,8 @@ class InlineNode:
         self.cluster = cluster
         self.recorded: dict[int, Recorded] = {}
         """By job id, in the order of creation."""
+        self.batches: dict[int, list[Delivery]] = {}
+        """By the token of a claimed delivery, the others of its batch."""
         self._catalog = catalog
         self._follows_real_time = follows_real_time
         self._loop = SteppedLoop()
@@ -199,11 +201,15 @@ class InlineNode:
         aside: list[Hold] = []
         found = None
         while found is None:
-            claimed = await self._client.claim(worker=WORKER, lease_ms=_LEASE_MS, **claim)
+            claimed = await self._client.claim(
+                worker=WORKER, lease_ms=_LEASE_MS, batches=True, **claim
+            )
             if not claimed.executions:
                 break
             if (delivery := claimed.executions[0]).task:
                 found = delivery
+                if others := claimed.executions[1:]:
+                    self.batches[found.token] = [await loaded(self._client, x) for x in others]
             else:
                 aside.append(Hold(delivery.execution_id, delivery.token))
         await self._client.release(aside)

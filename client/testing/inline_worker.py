@@ -22,12 +22,13 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.durable.run import DurableRun
 from timeball.client.durable.writers import Writer
 from timeball.client.errors import TimeballError
+from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, end_call, halves
 from timeball.client.handlers.context import (
     ExecutionContext,
     RetryLater,
     WorkerAccess,
 )
-from timeball.client.handlers.durable_methods import Snooze
+from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
 from timeball.client.handlers.threads import observe_threads
@@ -41,6 +42,7 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
+from timeball.client.tasks import BatchTask
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
@@ -89,6 +91,7 @@ class InlineWorker:
         self._catalog = catalog
         self._rules = rules
         self._running: set[int] = set()
+        self._outcomes: Outcomes = {}
 
     async def send(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Send a client's request, and run what it makes due or waits for."""
@@ -162,12 +165,18 @@ class InlineWorker:
         node, errors = self._node, []
         retrying: set[str] = set()
         runs_left = MAX_RUNS + len(node.recorded)
+        batch: list[ExecutionContext] = []
         while delivery is not None:
-            context = ExecutionContext(delivery)
+            if others := node.batches.pop(delivery.token, None):
+                batch = list(map(ExecutionContext, [delivery, *others]))
+                await self._call_batch(batch, blocking)
+            context = batch.pop(0) if batch else ExecutionContext(delivery)
             runs_left -= 1
             self._running.add(delivery.token)
             try:
-                error, following = await self._attempt(context, blocking, claim=runs_left > 0)
+                error, following = await self._attempt(
+                    context, blocking, claim=runs_left > 0 and not batch
+                )
             finally:
                 self._running.remove(delivery.token)
             retrying.discard(delivery.job_id)
@@ -187,7 +196,7 @@ class InlineWorker:
                     f"more than {MAX_RUNS} attempts ran in one call, the last of task "
                     f"{delivery.task!r}: does a task enqueue itself, or retry without end?"
                 ) from error
-            delivery = following or self._next_retry(retrying)
+            delivery = batch[0].delivery if batch else following or self._next_retry(retrying)
         if errors and self._rules.raise_errors:
             for other in errors[1:10]:
                 errors[0].add_note(f"Another task then failed too: {other!r}")
@@ -240,6 +249,27 @@ class InlineWorker:
             context.warn(text)
         return report, following
 
+    async def _call_batch(self, jobs: list[ExecutionContext], blocking: bool) -> None:
+        """Call a batch task as a worker does, and leave the outcome of each job for `_call`."""
+        first = jobs[0].delivery
+        if not isinstance(self._catalog.find(first.queue, first.task), BatchTask):
+            return
+        parts = [jobs]
+        while parts:
+            part = parts.pop()
+            call = ExecutionContext(call_delivery(part[0].delivery))
+            begin_call(call, part)
+            for job in part:
+                job.worker_access = self.access
+            ended: object
+            try:
+                ended = await self._call(call, blocking)
+            except (Exception, Snooze) as error:  # noqa: BLE001 (it is the call's outcome)
+                ended = error
+            outcomes = end_call(call, ended)
+            self._outcomes |= outcomes
+            parts += halves([job for job in part if job.token not in outcomes])
+
     async def _call(
         self, context: ExecutionContext, blocking: bool
     ) -> msgspec.Raw | Suspension | None:
@@ -251,13 +281,18 @@ class InlineWorker:
         writer = writer._replace(handover_of=self._node.handover_of)
         context.worker_access = self.access._replace(durable=partial(DurableRun, writer))
         outer = _depth.set(_depth.get() + 1)
+        result: object
         try:
-            if blocking:
+            if context.token in self._outcomes:
+                if isinstance(result := self._outcomes.pop(context.token), BaseException):
+                    raise result
+            elif blocking:
                 result = call_blocking(handler, middleware, context)
             else:
                 result = await call_async(handler, middleware, context)
         except BaseException as error:
-            if context.durable is None and not isinstance(error, Snooze):
+            is_snooze = isinstance(error, Snooze) and BATCH_NOTE not in context.notes
+            if context.durable is None and not is_snooze:
                 raise
             result = context.start_durable().end(error)
             if isinstance(result, Exception) and result.__cause__ is error:

@@ -81,7 +81,8 @@ class Admission:
                 lost = delivery.attempt - 1
                 log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
             suspect = count > 0 and self._isolate_crashes
-            apart = suspect and (count > 1 or delivery.attempt >= delivery.max_attempts)
+            is_at_risk = count > 1 or delivery.attempt >= delivery.max_attempts
+            apart = suspect and is_at_risk and delivery.batch is None
             one = _Redelivery(lease, source.slots, suspect, apart)
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
@@ -114,8 +115,7 @@ class Admission:
         if one.lease.delivery.execution_id in interrupted:
             return False
         if one.suspect:
-            working = (each for each in self._suspects if not is_idle(each.lease))
-            if any(one.apart or each.apart for each in working):
+            if any((one.apart or x.apart) and not is_idle(x.lease) for x in self._suspects):
                 return False
             self._suspects.append(one)
         if one.apart:

@@ -7,12 +7,14 @@ jobs to blame are alone. Each call has the whole timeout. See `handlers.batches`
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Container
 from contextlib import ExitStack
 
 from timeball.client.handlers.batches import begin_call, end_call, halves
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.outcomes import error_type_of
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import stored_size
 from timeball.client.store.references import places_in
@@ -20,6 +22,8 @@ from timeball.client.worker.lease import NEVER_MS, BatchCall, Lease, Outcome
 from timeball.client.worker.signals import is_caused_by_signal
 from timeball.client.worker.slots import SlotEnvironment, Slots
 from timeball.client.worker.transfers import Transfers
+
+log = logging.getLogger("timeball.worker")
 
 MAX_STORED_BYTES = 64 * 1024 * 1024
 """A call gets no further job once its values from the object store have reached this size."""
@@ -101,7 +105,9 @@ class BatchCalls:
             if job.delivery.timeout_ms:
                 job.check_timeout(int(now_s * 1_000))
             own = job.context
-            if isinstance(own.error, AttemptTimedOut) and isinstance(context.error, AttemptTimedOut):
+            if isinstance(own.error, AttemptTimedOut) and isinstance(
+                context.error, AttemptTimedOut
+            ):
                 own.error.stack, own.error.threads = context.error.stack, context.error.threads
             if job.delivery.token in outcomes:
                 self._report(job, outcomes[job.delivery.token])
@@ -109,6 +115,9 @@ class BatchCalls:
                 slots.report(job, ExecutionCancelled())
             else:
                 undecided.append(job)
+        if undecided and isinstance(ended, BaseException):
+            name, kind = call.delivery.task, error_type_of(ended)
+            log.info("%s: a call for %d jobs raised %s, so it is halved", name, len(jobs), kind)
         self._pause_timeouts(undecided)
         parts += halves(undecided)
         if not parts:

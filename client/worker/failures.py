@@ -37,7 +37,7 @@ from timeball.client.handlers.run_hooks import (
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.registry import HookKind, Hooks, call_blocking
 from timeball.client.tasks.routing import TaskRoute
-from timeball.client.worker.lease import Lease, Route
+from timeball.client.worker.lease import BatchCall, Lease, Route
 
 log = logging.getLogger("timeball.worker")
 
@@ -168,7 +168,7 @@ class FailureNotifier:
         return partial(_call_hooks, hooks, due, run, in_worker_loop)
 
     def _hooks_of(self, lease: Lease) -> Hooks | None:
-        route = self._routes[lease.queue]
+        route = None if isinstance(lease, BatchCall) else self._routes[lease.queue]
         task = route.task_of(lease.context) if isinstance(route, TaskRoute) else None
         return task._hooks if task is not None and task._hooks.of_run else None
 

@@ -28,6 +28,7 @@ from timeball.client.tasks import TaskRoute
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
+from timeball.client.worker.batches import with_calls
 from timeball.client.worker.lease import Lease, leases_of
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
@@ -111,6 +112,9 @@ class Fetcher:
             self._claim_options["code"] = self._route.code
         else:
             self._route = None  # a job that it declined would come back at once
+        self._batch_tasks = route.batch_tasks if isinstance(route, TaskRoute) else set()
+        if self._batch_tasks:
+            self._claim_options["batches"] = True
         self._keeper, self._reporter = shared.keeper, reporter
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
@@ -292,9 +296,10 @@ class Fetcher:
         if leases:
             self._shared.counts["claimed"] += len(leases)
         self._instructed(claimed.instruction)
-        for surplus in leases[claim.size :]:
+        most = len(leases) if self._batch_tasks else claim.size
+        for surplus in leases[most:]:
             self._reporter.release(surplus)
-        del leases[claim.size :]
+        del leases[most:]
         if self._names_tasks and not claim.tasks:
             foreign = [lease for lease in leases if self._filter.is_foreign(lease.delivery)]
             for lease in foreign:
@@ -336,7 +341,8 @@ class Fetcher:
             self._run([lease], claimed)
 
     def _run(self, leases: list[Lease], claimed: Claimed) -> None:
-        self.slots.add(self._admission.admit(leases, claimed, self))
+        leases = self._admission.admit(leases, claimed, self)
+        self.slots.add(with_calls(leases, self._batch_tasks) if self._batch_tasks else leases)
         if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)
 

@@ -84,6 +84,10 @@ class Interruptions:
 
     def begin(self, lease: Lease) -> None:
         """Note that a handler has been interrupted, and log a timeout; from any thread."""
+        if (call := lease.call) is not None:
+            if not call.follow_jobs():  # the handler goes on for the other jobs
+                return
+            lease = call
         entry = _Interrupted(lease, self._keeper.now_ms())
         if not lease.finished and self.entries.setdefault(lease.delivery.token, entry) is entry:
             self._log_timeout(lease)

@@ -17,9 +17,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from timeball.client.handlers.batches import call_delivery
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
-from timeball.client.handlers.timeouts import time_out
+from timeball.client.handlers.timeouts import AttemptTimedOut, time_out
 from timeball.client.messages import STORED_KEY, Beat, Claimed, Delivery, Hold, is_reference
 from timeball.client.store.objects import configured_store
 from timeball.client.store.references import places_in
@@ -45,7 +46,7 @@ class Lease:
     """A delivery, from its arrival until its report is acknowledged. Times are monotonic."""
 
     __slots__ = (
-        "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
+        "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
         "deadline_ms", "delivery", "extended_ms", "finished", "handler", "left_ms",
         "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue", "reserved",
         "slot_taken_s", "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
@@ -66,6 +67,8 @@ class Lease:
         self.arrived_ms = now_ms
         self.handler: HandlerSpec | None = None
         """Set when it takes a slot, unless it is routed only inside middleware."""
+        self.call: BatchCall | None = None
+        """The call that it shares with other jobs, until it is reported."""
         self.slot_taken_s = 0.0
         self.began_s = 0.0
         self.started = False
@@ -115,6 +118,16 @@ class Lease:
         """Count `timeout_ms` from now."""
         self.limit_ms = now_ms + self.delivery.timeout_ms
         self._clip_deadline()
+
+    def check_timeout(self, now_ms: int) -> None:
+        """Time out a handler that has just ended, if it blocked the timer that would have."""
+        if self.limit_ms <= now_ms:
+            self.timed_out = True
+            self.expire()
+
+    def leases(self) -> list[Lease]:
+        """Return the leases that it stands for."""
+        return [self]
 
     def limit(self, at_ms: int) -> None:
         """Give an attempt without a timeout one."""
@@ -175,6 +188,47 @@ class Lease:
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:
             self.deadline_ms, self.timed_out = self.limit_ms, True
+
+
+class BatchCall(Lease):
+    """Stands for the leases of `jobs` in the buffer and in a slot. The cluster does not know it.
+
+    `later` has the jobs of the calls that follow in the same slot, last first.
+    """
+
+    __slots__ = ("jobs", "later")
+
+    def __init__(self, jobs: list[Lease], later: list[list[Lease]]) -> None:
+        first = jobs[0]
+        delivery = call_delivery(first.delivery)
+        super().__init__(delivery, first.queue, first.arrived_ms, first.arrived_ms, False)
+        self.limit_ms = self.deadline_ms = NEVER_MS
+        self.jobs = jobs
+        self.later = later
+        for job in jobs:
+            job.call = self
+
+    def leases(self) -> list[Lease]:
+        return [job for part in [self.jobs, *self.later] for job in part if not job.finished]
+
+    def runs_in_loop(self) -> bool:
+        return True
+
+    def follow_jobs(self) -> bool:
+        """Interrupt the call if all of its jobs are, and return whether they are; in any thread."""
+        jobs = self.jobs
+        if not jobs or not all(job.context.is_interrupted for job in reversed(jobs)):
+            return False
+        contexts = [job.context for job in jobs]
+        for context in contexts:
+            if isinstance(context.error, AttemptTimedOut):
+                time_out(self.context, self.task, context.error.why)
+                return True
+        if contexts[0].error is None:
+            self.context.cancel()
+        else:
+            self.context.lose(contexts[0].error)
+        return True
 
 
 def has_references(delivery: Delivery) -> bool:

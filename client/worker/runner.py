@@ -22,7 +22,8 @@ from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.middleware import HandlerMiddleware, call_through
-from timeball.client.worker.lease import Lease, Outcome, Route
+from timeball.client.worker.batches import BatchCalls
+from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.slots import SlotEnvironment, Slots, needs_committed_start
 from timeball.client.worker.transfers import Transfers
 
@@ -44,6 +45,7 @@ class HandlerRunner:
         transfers: Transfers,
     ) -> None:
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
+        self._calls = BatchCalls(self.slots, environment, transfers)
         self._route = route
         self._transfers = transfers
         self._reporter = environment.reporter
@@ -76,7 +78,7 @@ class HandlerRunner:
                 self._loop.call_soon(self.slots.finish, lease, error)
         elif not self._closed:
             # Not `create_task`: an eager task factory would run the handler right here.
-            run = self._run_in_task(lease)
+            run = self._run_call(lease) if type(lease) is BatchCall else self._run_in_task(lease)
             lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
 
     # --- handlers in tasks -------------------------------------------------------------------
@@ -108,6 +110,21 @@ class HandlerRunner:
         if not (self._closed or self._loop.is_closed()):
             slots.end(lease)
             slots.finish(lease, outcome)
+
+    async def _run_call(self, call: BatchCall) -> None:
+        ended: object
+        try:
+            call.cancellable = True
+            CURRENT.set(call.context)
+            await self._calls.begin(call)
+            ended = await call_through(self._middleware, partial(self._call, call), call.context)
+            if call.context.follow_ups is not None:
+                await call.context.follow_ups.finish()
+            ended = None if ended is None else encode_result(ended)
+        except BaseException as error:  # noqa: BLE001 (as in `_run_in_task`)
+            ended = error
+        if not (self._closed or self._loop.is_closed()):
+            self._calls.end(call, ended)
 
     async def _call_through_middleware(self, lease: Lease) -> object:
         result = await call_through(self._middleware, partial(self._call, lease), lease.context)

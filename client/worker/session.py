@@ -200,12 +200,16 @@ class Session:
     def limit_running(self, limit_ms: int) -> None:
         """Let the running attempts that have no timeout continue for at most this long."""
         now_ms = self._keeper.now_ms()
-        for lease in self.running():
+        for lease in [one for running in self.running() for one in running.leases()]:
             if not lease.delivery.timeout_ms:
                 lease.limit(min(lease.limit_ms, now_ms + limit_ms))
                 self._keeper.beat_by(lease, now_ms)
 
     def _interrupted(self, lease: Lease) -> None:
+        if lease.call is not None:
+            if not lease.call.context.is_interrupted:
+                return
+            lease = lease.call
         self.fetchers[lease.queue].slots.interrupt(lease)
         self.interruptions.watch(lease)
 

@@ -23,7 +23,7 @@ from timeball.client.handlers.context import ExecutionCancelled, ExecutionContex
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import Lease, Outcome, Route
+from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.signals import is_caused_by_signal
@@ -104,7 +104,7 @@ class Slots:
         """Empty the buffer; from any thread."""
         taken = []
         while (lease := self._pop()) is not None:
-            taken.append(lease)
+            taken += lease.leases()
         return taken
 
     def interrupt(self, lease: Lease) -> None:
@@ -122,7 +122,7 @@ class Slots:
                 self.buffer.remove(lease)
             except ValueError:
                 return  # a thread has just taken it, and sees the interrupt
-            self._report(lease, ExecutionCancelled())
+            self.report(lease, ExecutionCancelled())
             self.on_capacity()
 
     def start_settled(self, lease: Lease, committed: bool) -> None:
@@ -174,9 +174,7 @@ class Slots:
         """Record that the handler has ended, and return the time; from any thread."""
         now_s = self._clock()
         self.estimator.record(now_s - lease.slot_taken_s)
-        if lease.limit_ms <= int(now_s * 1_000):  # it blocked the timer that would have said so
-            lease.timed_out = True
-            lease.expire()
+        lease.check_timeout(int(now_s * 1_000))
         return now_s
 
     def take_successor(self, now_s: float, ended: Lease | None = None) -> Lease | None:
@@ -208,13 +206,21 @@ class Slots:
         if self._aside and lease in self._aside:  # since its thread has taken the successor
             self._aside.remove(lease)
             self.busy += 1
-        self._report(lease, outcome)
+        self.report(lease, outcome)
         self.on_capacity()
 
     def finish(self, lease: Lease, outcome: Outcome) -> None:
         """Report a lease, and free its slot."""
-        self._report(lease, outcome)
+        self.report(lease, outcome)
         self._free(lease)
+
+    def hand_over(self, ended: BatchCall, following: BatchCall) -> None:
+        """Start the next call for the jobs of a batch in its slot."""
+        del self.running[ended]
+        self.report(ended, None)
+        following.slot_taken_s = self._clock()
+        self.running[following] = None
+        self._launch(following)
 
     def _pop(self) -> Lease | None:
         try:
@@ -244,11 +250,17 @@ class Slots:
         self._fill()
         self.on_capacity()
 
-    def _report(self, lease: Lease, outcome: Outcome) -> None:
+    def report(self, lease: Lease, outcome: Outcome) -> None:
+        """Report the outcome of a lease, or of each one that a call still stands for."""
+        if isinstance(lease, BatchCall):
+            lease.finished, lease.task = True, None
+            for job in lease.leases():
+                self.report(job, outcome)
+            return
         env, context = self._env, lease.context
         if env.on_outcome is not None:
             env.on_outcome(lease, outcome)
-        lease.finished, lease.task = True, None
+        lease.finished, lease.task, lease.call = True, None, None
         self.finished += 1
         if context.error is not None:
             env.lost(lease)

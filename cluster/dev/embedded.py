@@ -106,7 +106,7 @@ class EmbeddedNode(Node):
             dispatch=replace(
                 DISPATCH,
                 partitions=1 if in_order else DISPATCH.partitions,
-                waits_for_batches=not in_order,
+                max_batch_wait_ms=0 if in_order else DISPATCH.max_batch_wait_ms,
                 lookahead_ms=0,
                 lookahead_span_ms=0,
                 lookahead_span_max_ms=0,

@@ -85,7 +85,7 @@ class Scheduler(SchedulerHooks):
             on_work_ready=self._on_work_ready, has_claim=self._has_claim,
             earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
-        self.limits.gates.waits_for_batches = context.settings.waits_for_batches
+        self.limits.gates.max_batch_wait_ms = context.settings.max_batch_wait_ms
         self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
         self.expirer = Expirer(
             context,

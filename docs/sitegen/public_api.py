@@ -26,7 +26,8 @@ PAGES = {
     "tasks": Page(
         "Tasks",
         {
-            CLIENT: "App task Task SyncTaskJob TaskJob TaskFailed InvalidArguments UnknownTask "
+            CLIENT: "App task Task BatchTask SyncTaskJob TaskJob TaskFailed InvalidArguments "
+            "UnknownTask "
             "Envelope"
         },
     ),
@@ -60,7 +61,8 @@ PAGES = {
         "Schedules and job options",
         {
             CLIENT: "At After Every Cron Union EveryRule CronRule AtRule DatesExcluded "
-            "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce",
+            "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce "
+            "Batch",
             MESSAGES: "Recurring JobOptions Duration Time",
         },
     ),
@@ -166,7 +168,7 @@ INTERNAL = {
 }
 """For each module or class, the released names that only Timeball itself should use."""
 
-CREATED_BY_TIMEBALL = {"BlockingCalls", "ExecutionContext", "Signal", "Step", "Task"}
+CREATED_BY_TIMEBALL = {"BatchTask", "BlockingCalls", "ExecutionContext", "Signal", "Step", "Task"}
 """Classes whose constructors are left out, as are those of exceptions that users do not raise."""
 RAISED_BY_USERS = {"RetryLater", "Snooze"}
 

@@ -11,6 +11,7 @@ from timeball.client.cli.options import duration_option, option, option_group, r
 from timeball.client.cli.options.types import TIMESTAMP, Parsed, format_duration
 from timeball.client.limits import Limit
 from timeball.client.messages import (
+    Batch,
     Debounce,
     Idempotency,
     JobView,
@@ -60,6 +61,11 @@ def _format_limit(use: LimitUse) -> str:
     return use.name + (f"*{use.cost}" if use.cost > 1 else "") + (use.key and f"={use.key}")
 
 
+def _format_batch(batch: Batch) -> str:
+    text = f"up to {batch.size} within {format_duration(batch.wait_ms)}"
+    return f"{text}, key {batch.key}" if batch.key else text
+
+
 def describe_job_options(view: JobView) -> list[tuple[str, object]]:
     """Return a job's optional settings as (name, value) pairs."""
     after_ms = view.expires_after_ms
@@ -68,6 +74,7 @@ def describe_job_options(view: JobView) -> list[tuple[str, object]]:
         ("limits", list(map(_format_limit, view.limits))),
         *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("pinned by app", view.pin or None),
+        ("batch", view.batch and _format_batch(view.batch)),
         ("requires", list(view.requires)),
         ("tags", list(view.tags)),
         ("expires at", view.expires_at),

@@ -84,7 +84,7 @@ class Gatekeeper:
         self._offers: dict[Execution, None] = {}
         """The heads that `run` is about to add to the ready queues."""
         self._count = 0
-        self.waits_for_batches = True
+        self.max_batch_wait_ms = FOREVER_MS
 
     @property
     def has_work(self) -> bool:
@@ -359,9 +359,9 @@ class Gatekeeper:
     def _gathers(self, lane: Lane, now_ms: int) -> bool:
         """Make a lane wait for more of its batch, unless that is ready."""
         batch = lane.batch
-        if batch is None or batch.is_full(lane.size) or not self.waits_for_batches:
+        if batch is None or batch.is_full(lane.size):
             return False
-        batch.until_ms = lane.oldest_due_ms() + batch.wait_ms
+        batch.until_ms = lane.oldest_due_ms() + min(batch.wait_ms, self.max_batch_wait_ms)
         if batch.until_ms <= now_ms:
             return False
         self._withdraw_promise(lane)

@@ -110,8 +110,8 @@ DISPATCH = (
     Mutant(
         "bound-shares-are-not-counted",
         "Claims in flight count against named limits.",
-        f"{GATES}.admit",
-        "if entry.uses:",
+        f"{GATES}.bind",
+        "if is_bound and entry.uses:",
         "if False:",
         ["test_claims_in_flight_count_against_a_limit"],
     ),
@@ -126,7 +126,7 @@ DISPATCH = (
     Mutant(
         "served-keys-keep-their-turn",
         "Keys take turns at a limit that they share.",
-        f"{GATES}.admit",
+        f"{GATES}.bind",
         "lane.home.turn = self._next_number()",
         "pass",
         ["test_keys_take_turns_at_a_limit_that_they_share"],

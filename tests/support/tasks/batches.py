@@ -1,0 +1,16 @@
+"""Batch tasks that other processes can import."""
+
+import os
+from datetime import timedelta
+
+from timeball.client import App, Retry, current_execution
+
+app = App("batches")
+
+
+@app.batch(size=8, wait=timedelta(milliseconds=200), run_in="process", retry=Retry(max_attempts=1))
+def in_process(words: list[str]) -> list[tuple[str, int] | Exception]:
+    if "crash" in words:
+        os._exit(3)
+    current_execution().batch[0].warn("first")
+    return [ValueError(word) if word == "bad" else (word.upper(), len(words)) for word in words]
