@@ -384,7 +384,7 @@ def test_mistakes_are_refused_where_they_are_made(app):
         app.batch(size=2, wait=1)
     with pytest.raises(TypeError, match="takes one list"):
         app.batch(size=2)(of_one)
-    with pytest.raises(TypeError, match="no such field.*index"):
+    with pytest.raises(TypeError, match=r"no such field.*index"):
         app.batch(size=2, per="indx")(index)
     task = app.batch(size=2, per="index")(index)
     assert task([Document("a", "b")]) == 1
