@@ -14,7 +14,7 @@ from statistics import median
 import click
 import msgspec
 
-from timeball.bench.durable import faults
+from timeball.bench.durable import faults, inboxes
 from timeball.bench.durable.shop import hibernate, work
 from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.probes import Usage, read_family_usage
@@ -267,8 +267,14 @@ def _usages(pids: list[int]) -> list[Usage]:
 
 # --- command --------------------------------------------------------------------------------------
 
-_COUNTS = {"speed": 200, "length": 1_000, "sleepers": 100_000, "faults": 1_000}
-_MAX_COUNTS = {"speed": 10_000, "length": 10_000, "sleepers": 1_000_000, "faults": 100_000}
+_COUNTS = {"speed": 200, "length": 1_000, "sleepers": 100_000, "faults": 1_000, "inboxes": 10_000}
+_MAX_COUNTS = {
+    "speed": 10_000,
+    "length": 10_000,
+    "sleepers": 1_000_000,
+    "faults": 100_000,
+    "inboxes": 100_000,
+}
 
 
 @click.command()
@@ -288,6 +294,8 @@ def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> 
     `length` compares a run of 1,000 checkpoints with one of a tenth. `sleepers` measures the CPU
     time of 100,000 sleeping executions. `faults` checks 1,000 runs while workers and leaders are
     killed and the code is redeployed.
+    `inboxes` sends 10,000 messages to tasks that end when idle, while workers and leaders are
+    killed.
 
     Prints one JSON object. Exits with 1 if it lists violations.
     """
@@ -302,6 +310,8 @@ def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> 
             return await measure_length(size, runner)
         if mode == "sleepers":
             return await measure_sleepers(size, seconds, runner)
+        if mode == "inboxes":
+            return await inboxes.send_through_faults(size, runner)
         return await faults.inject_faults(size, runner)
 
     run_trial("durable", run, keep)

@@ -207,7 +207,7 @@ class StoredRequestFailed(RequestFailed, StoredFailure):
     """The `RequestFailed` of `run.ask`, which a retry would only raise again."""
 
 
-REQUEST_CALLS: dict[str, Callable[..., DurableCall]] = {
+REQUEST_CALLS: dict[str, type[DurableCall]] = {
     "receive_request": RequestCall,
     "reply": ReplyCall,
     "close_inbox": CloseCall,

@@ -73,7 +73,9 @@ async def earlier_start(call: ApiCall, body: messages.NewMessage) -> Created | N
     """Return the result for a message with `job` that one of its key's jobs already has."""
     assert body.job is not None
     earlier = await earlier_recipient(call, replace(body, queue=body.job.queue))
-    return earlier and Created(CreateStatus.DUPLICATE, earlier.job.id, earlier.nominal_ms)
+    if earlier is None:
+        return None
+    return Created(CreateStatus.DUPLICATE, earlier.job.id, earlier.nominal_ms)
 
 
 def start_error(call: ApiCall, refusal: Created | Written, parsed: ParsedJob) -> TimeballError:

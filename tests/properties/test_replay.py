@@ -63,7 +63,8 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 WORLDS_AT_ONCE = 400
 LEASE_S = 10
 PAUSE_S = 2
-RECEIVING = ("receive", "first message")
+ASKED = ("request", "first request")
+RECEIVING = (*ASKED, "receive", "first message")
 CHANGING = ("changing loop", "named loop")
 WORLDS: list[InterruptedWorld] = []
 
@@ -89,6 +90,8 @@ class InterruptedWorld(World):
         self.seed, self.program, self.expected = case
         self.has_stream = self.expected._world.has_stream
         self.messages = [x.name for x in self.program.walk() if x.kind in RECEIVING]
+        self.requests = [x.name for x in self.program.walk() if x.kind in ASKED]
+        self.echo_id = ""
         self.visits: Counter[tuple[str, str]] = Counter()
         self.repeatable: set[str] = set()
         self.is_message_due = asyncio.Event()
@@ -198,6 +201,9 @@ class InterruptedWorld(World):
         (run := current_execution()).raise_if_lost()
         await run.client.send_message(run.execution_id, "echo", effect)
 
+    async def ask(self, run, name: str) -> str:
+        return await run.ask(name, self.echo_id, "echo", name, str)
+
     async def send_late(self, run) -> None:
         if "late" not in self.sent:
             await asyncio.sleep(0.01)
@@ -223,6 +229,18 @@ class InterruptedWorld(World):
 @task
 async def mail(world: int, effect: str) -> None:
     WORLDS[world].effects[effect] += 1
+
+
+async def _count(world: int, effect: str) -> None:
+    WORLDS[world].effects[effect] += 1
+
+
+@task
+async def echo(world: int) -> None:
+    run = current_execution()
+    while request := await run.receive_request("echo", str):
+        await run.checkpoint("count", _count, world, f"{request.value} asked")
+        await request.reply(request.value)
 
 
 @task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
@@ -273,8 +291,20 @@ def problems_of_limits(world: InterruptedWorld, warnings: str) -> list[str]:
 def problems_of_messages(world: InterruptedWorld, seen: dict, unread: list) -> list[str]:
     """Each message was either received once or is unread."""
     received = [each for each in seen.values() if each in world.sent]
-    found = sorted(received + [each.value for each in unread if each.name != "echo"])
+    found = sorted(received + [each.value for each in unread if each.name != "echo" and each.value])
     return [] if found == sorted(world.sent) else [f"of {world.sent}, it accounts for {found}"]
+
+
+async def problems_of_replies(world: InterruptedWorld, execution) -> list[str]:
+    """A request that the task has seen has its reply, and the one before it its rejection."""
+    problems = []
+    for name in {*world.requests} & {*(execution.result or ())}:
+        read = partial(world.client.wait_for_reply, execution.execution_id, wait_ms=0)
+        if (request := await read(name)).result != name:
+            problems.append(f"its asker got {request}")
+        if world.seed % 2 and (request := await read(f"wrong {name}")).status != "rejected":
+            problems.append(f"a request of the wrong type got {request}")
+    return problems
 
 
 def problems_of(world: InterruptedWorld, execution, items: list[str], unread: list) -> list[str]:
@@ -313,11 +343,15 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         if is_late:
             await world.is_message_due.wait()
             await asyncio.sleep(1)
-        await job.send_message(f"sent {name}", f"sent {name}")
+        if name in world.requests and world.seed % 2:
+            await job.send_message(f"sent {name}", 0, message_id=f"wrong {name}")
+        await job.send_message(f"sent {name}", f"sent {name}", message_id=name)
         world.sent.add(f"sent {name}")
 
     for world in worlds:
         world.client = client
+        if any(node.kind == "ask" for node in world.program.walk()):
+            world.echo_id = (await echo.submit(client, world.number)).id
     jobs = await asyncio.gather(*(interpret.submit(client, world.number) for world in worlds))
     for world, job in zip(worlds, jobs, strict=True):
         for name in world.messages:
@@ -326,7 +360,7 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
             else:
                 await send(job, name, world, is_late=False)
     async with Worker(
-        client, tasks=[interpret, mail, child], concurrency=1_000, lease_ms=1_000 * LEASE_S
+        client, tasks=[interpret, mail, echo, child], concurrency=1_000, lease_ms=1_000 * LEASE_S
     ):
         await cluster.advance(hours=2)
     for each in late:
@@ -336,7 +370,8 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         execution = await client.execution(job.execution_id)
         items = [x async for x in job.stream(STREAM, follow=False)] if execution.streams else []
         unread = [each async for each in client.unread_messages(job.execution_id)]
-        if problems := problems_of(world, execution, items, unread):
+        problems = problems_of(world, execution, items, unread)
+        if problems := problems or await problems_of_replies(world, execution):
             text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
             found.setdefault(world.seed, text)
     return found

@@ -35,6 +35,7 @@ from support.sim.clients import (
     related_runs,
     stored_values,
     tasks,
+    tellers,
     timekeeper,
 )
 from support.sim.clients.base import Worker
@@ -209,6 +210,10 @@ LIMITED_STEPS = Scenario(
     real_worker=True,
     named_limits=True,
 )
+TELLERS = Scenario(10, tellers=True)
+SLOW_TELLERS = Scenario(
+    6, patches=[(tellers, "BEFORE_CLOSE", tellers.IDLE), (tellers, "PAUSE_S", 0.6)], tellers=True
+)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
@@ -344,6 +349,10 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "holder-blocks-its-children": (HELD_KEYS, {"deadlock"}),
     "progress-renews-nothing": (STEPS, {"renewal"}),
     "last-progress-is-dropped": (CALLS, {"annotation"}),
+    "inbox-always-closes": (SLOW_TELLERS, {"teller_lost"}),
+    "send-or-start-forgets-ended-jobs": (TELLERS, {"teller_twice"}),
+    "successor-begins-at-once": (TELLERS, {"teller_overlap"}),
+    "restart-drops-the-replies": (TELLERS, {"teller_reply"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
     "continuation-lacks-a-checkpoint": (RELATED_RUNS, {"task_continued"}),
     "waiters-get-no-outcome": (RELATED_RUNS, {"task_stuck"}),

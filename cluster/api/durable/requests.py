@@ -99,7 +99,8 @@ def _render(
         error = msgspec.msgpack.decode(reply.value, type=messages.ReplyError)
     elif status is RequestStatus.UNANSWERED and execution.state is ExecutionState.DEAD:
         last, limit = execution.latest.error, messages.MAX_REPLY_ERROR_CHARS
-        error = last and messages.ReplyError(last.error_type[:limit], last.message[:limit])
+        if last is not None:
+            error = messages.ReplyError(last.error_type[:limit], last.message[:limit])
     return messages.RequestView(
         execution_id=encode_execution_id(str(execution.job.id), execution.nominal_ms),
         message_id=message_id,

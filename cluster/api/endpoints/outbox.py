@@ -153,7 +153,7 @@ def _require_scope(call: ApiCall, rows: list[messages.OutboxRow]) -> None:
             for job in (
                 row.job,
                 row.schedule,
-                row.message and row.message.job,
+                row.message.job if row.message else None,
                 *(row.workflow.steps.values() if row.workflow else ()),
             ):
                 if job is not None:

@@ -206,7 +206,9 @@ def _change_one_shot(
     before_ms = execution.nominal_ms
     if nominal_ms != before_ms:  # the nominal time is part of the execution's identity
         store.events.of_execution(execution, EventKind.WITHDRAWN)
-        execution.nominal_ms = execution.due_ms = nominal_ms
+        execution.nominal_ms = nominal_ms
+        if not execution.suspended:  # or it still waits for the job that had its key
+            execution.due_ms = nominal_ms
         if store.level >= feature_levels.TIME_REPAIR:
             job.delay_ms = change.delay_ms if change.delay_ms >= 0 else AT_INSTANT
     store.pending.add(execution.due_ms, execution)

@@ -24,6 +24,11 @@ def test_runs_end_with_the_right_results_despite_faults():
     assert (report["runs"], report["violations"]) == (12, [])
 
 
+def test_each_message_to_a_task_that_ends_when_idle_is_processed_once_despite_faults():
+    report = bench("--mode inboxes --count 200")
+    assert (report["faults"], report["violations"]) == (["kill_worker", "kill_leader"], [])
+
+
 def test_speed_is_measured():
     report = bench("--count 4")
     assert min(report["step_ms"], report["steps_per_s"], report["message_ms"]) > 0

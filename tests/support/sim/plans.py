@@ -25,6 +25,7 @@ FEATURES = {
     "scheduled_workflow": 1,
     "durable": 3,
     "real_worker": 3,
+    "tellers": 2,
     "debounce": 2,
     "bulk": 2,
     "outbox": 2,
@@ -44,7 +45,7 @@ _WORK = 350_000
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
-_BROKEN_BY_LEAP |= {"deploys"}
+_BROKEN_BY_LEAP |= {"deploys", "tellers"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -83,6 +84,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real tasks store values of hundreds of kilobytes. They need faster links."""
     real_worker: bool = False
     """Whether the client library's `Worker` runs durable tasks."""
+    tellers: bool = False
+    """Whether real tasks get requests by send-or-start, and end when idle."""
     debouncer: bool = False
     bulk: bool = False
     outbox: bool = False
@@ -155,6 +158,7 @@ def plan(
         scheduled_workflow="scheduled_workflow" in on,
         directors=(most - 1) * ("durable" in on),
         real_worker="real_worker" in on,
+        tellers="tellers" in on,
         debouncer="debounce" in on,
         bulk="bulk" in on,
         outbox="outbox" in on,

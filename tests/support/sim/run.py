@@ -40,6 +40,7 @@ from support.sim.clients.reader import Reader
 from support.sim.clients.real_client import urls_of
 from support.sim.clients.stored_values import StoreWorkload
 from support.sim.clients.tasks import TaskWorkload
+from support.sim.clients.tellers import TellerWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
     Composer,
@@ -161,6 +162,7 @@ class Simulation:
         )
         self.durable = DurableWorkload(self._around, plan)
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
+        self.tellers = TellerWorkload(self._around, plan.seed, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
@@ -261,6 +263,8 @@ class Simulation:
         self._submitters += self.durable.start()
         if plan.real_worker:
             self._submitters += self.tasks.start()
+        if plan.tellers:
+            self._submitters += self.tellers.start()
         if plan.store:
             self._submitters += self.stored.start()
         if plan.deploys:
@@ -330,7 +334,7 @@ class Simulation:
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
             workflows=dict(self._workflows.counts),
             durable=dict(self.durable.checker.counts),
-            tasks=dict(+self.tasks.checker.counts),
+            tasks=dict(self.tasks.checker.counts + self.tellers.checker.counts),
             history=dict(+self.history.counts),
             named_limits=dict(+self.named_limits.counts),
             members=dict(+self.machines.checker.counts),

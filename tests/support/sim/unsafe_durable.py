@@ -9,11 +9,11 @@ from unittest import mock
 from msgspec.structs import replace
 
 from timeball.client.durable.batch_writer import CheckpointWriter
-from timeball.cluster.api.durable import continuations
+from timeball.cluster.api.durable import continuations, outside
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
-from timeball.cluster.state.apply import checkpoints, children, jobs
-from timeball.cluster.state.apply.durable import tables, waiters
+from timeball.cluster.state.apply import checkpoints, children, jobs, suspension
+from timeball.cluster.state.apply.durable import replies, tables, waiters
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -149,6 +149,17 @@ def _continuation_lacks_a_checkpoint() -> list[Patch]:
     return [(continuations, "continued_table", shortened)]
 
 
+def _inbox_always_closes() -> list[Patch]:
+    return [(checkpoints, "IS_OPEN", checkpoints.IS_CLOSED)]
+
+
+def _send_or_start_forgets_ended_jobs() -> list[Patch]:
+    async def not_found(*_: Any) -> None:
+        return None
+
+    return [(checkpoints, "keep_receipt", lambda *_: None), (outside, "earlier_start", not_found)]
+
+
 DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "last-checkpoint-write-wins": _last_write_wins,
     "delivery-lacks-a-checkpoint": _delivery_lacks_a_checkpoint,
@@ -161,6 +172,10 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "deadlines-are-rounded": _deadlines_are_rounded,
     "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],
     "call-creates-two-children": _call_creates_two_children,
+    "inbox-always-closes": _inbox_always_closes,
+    "send-or-start-forgets-ended-jobs": _send_or_start_forgets_ended_jobs,
+    "successor-begins-at-once": lambda: [(replies, "start_after", lambda *_: None)],
+    "restart-drops-the-replies": lambda: [(suspension, "kept_replies", lambda _: [])],
     "full-budget-deadlocks": _full_budget_deadlocks,
     "continuation-lacks-a-checkpoint": _continuation_lacks_a_checkpoint,
     "waiters-get-no-outcome": lambda: [(waiters, "_deliver", lambda *_: None)],

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from itertools import count, dropwhile
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import anyio
@@ -32,7 +33,7 @@ STREAM = "items"
 
 _QUICK = ["checkpoint"] * 3 + ["enqueue", "send"] * 2
 _QUICK += ["stay", "sleep", "receive", "timed receive", "call", "failing call", "first", "error"]
-_QUICK += ["first message", "first child"]
+_QUICK += ["request", "first request", "ask", "first message", "first child"]
 _ENDLESS = ["endless sleep", "endless receive", "endless call", "endless first"]
 _JOINS = ["sequence"] * 6 + ["finally", "gather"] * 2
 _JOINS += ["group", "anyio group", "wrapped group", "wrapped anyio group"]
@@ -198,6 +199,12 @@ class World:
         """The task sends a message."""
         self.effects[effect] += 1
 
+    async def ask(self, _run, name: str) -> str:
+        """The task asks another, which echoes the request."""
+        await asyncio.sleep(0)
+        self.effects[f"{name} asked"] += 1
+        return name
+
     async def send_late(self, run) -> None:
         """Somebody else sends the message "late"."""
         run.has_late = True
@@ -233,6 +240,9 @@ class PlainRun:
             return name
         await self.sleep(name, timeout_ms)
         raise ReceiveTimeout
+
+    async def receive_request(self, name, _type):
+        return SimpleNamespace(value=await self.receive(name), reply=partial(asyncio.sleep, 0))
 
     def write(self, _stream, _item):
         """`Interpreter.items` says what a reader must get."""
@@ -452,6 +462,17 @@ class Interpreter:
             case "first message":
                 waits = run.sleep(f"{name} limit", NEVER), run.receive(f"sent {name}")
                 return (await run.first(*waits))[1]
+            case "request" | "first request":
+                asked = run.receive_request(f"sent {name}", str)
+                if kind == "request":
+                    request = await asked
+                else:
+                    _, request = await run.first(run.sleep(f"{name} limit", NEVER), asked)
+                self._world.point(f"before the reply of {name}")
+                await request.reply(name)
+                return request.value
+            case "ask":
+                return await self._world.ask(run, name)
             case "first child":
                 waits = run.receive(name), run.call(f"{name} child", child.step("call"))
                 return (await run.first(*waits))[1]

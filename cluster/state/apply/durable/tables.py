@@ -137,7 +137,8 @@ def start_deadline(store: Store, execution: Execution, from_ms: int = 0) -> None
     That is the nominal time for most executions, which therefore need no table.
     """
     if execution.job.options.deadline_ms and execution.state not in TERMINAL:
-        from_ms = from_ms or max(0 if execution.token else execution.due_ms, store.log_time_ms)
+        due_ms = execution.nominal_ms if execution.suspended else execution.due_ms
+        from_ms = from_ms or max(0 if execution.token else due_ms, store.log_time_ms)
         if from_ms != counts_from_ms(execution):
             table_of(store, execution).deadline_from_ms = from_ms
         store.deadlines.update(execution)

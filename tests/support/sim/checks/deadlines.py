@@ -45,7 +45,7 @@ class Deadlines:
     def watch(self, client: Client) -> None:
         """Check each later call of a method of this client, and each request that it makes."""
 
-        def of_method(name: str, *_: Any, **named: Any) -> int:
+        def of_method(name: str, /, *_: Any, **named: Any) -> int:
             timeout_ms = None if name in _OF_THE_JOB else named.get("timeout_ms")
             wait = _METHODS[name]
             return limit_ms(timeout_ms, named.get("wait_ms", wait.default) if wait else 0)

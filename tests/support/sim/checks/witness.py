@@ -42,6 +42,7 @@ class Witness(Observer):
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)
         self._run.deploys.applied(index, term, state, applied)
+        self._run.tellers.checker.applied(index, state, applied)
         lines = list(find_violations(state, index, applied.touched))
         if digest is not None and not sizes_add_up(state):
             lines.append("sizes: the size of the state differs from a recount")

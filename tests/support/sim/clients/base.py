@@ -52,6 +52,7 @@ DEBOUNCED = "debounced"
 RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
+TELLERS = "tellers"
 STORED = "stored"
 DEPLOYED = "deployed"
 LIMITED = "limited"
@@ -68,6 +69,7 @@ SEPARATE = (
     DEPLOYED,
     LIMITED,
     NOTIFIED,
+    TELLERS,
     *STEP_QUEUES,
     *TASK_QUEUES,
 )

@@ -16,6 +16,7 @@ PRINTED = {
     "tasks": [],
     "jobs": ["importing tea", "importing cake"],
     "queues": [],
+    "requests": [],
     "durable-tasks": [
         "charging order 7",
         *["reminding bob"] * 3,

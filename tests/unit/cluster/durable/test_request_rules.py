@@ -113,6 +113,16 @@ def test_successor_does_not_start_before_its_own_delay(driver):
     assert second.due_ms == second.nominal_ms > driver.machine.log_time_ms
 
 
+def test_successor_that_is_rescheduled_still_waits(driver):
+    first = closed(driver)
+    second = recipient(driver, "second", delay_ms=60_000)
+    driver.apply(op.UpdateJob(second.job.id, 0, op.Change(delay_ms=0)))
+    driver.check()
+    assert not driver.can_claim(second)
+    driver.complete(first)
+    assert driver.can_claim(second)
+
+
 def test_repeat_after_the_end_of_its_job_starts_nothing(driver):
     first = closed(driver)
     driver.complete(first)
