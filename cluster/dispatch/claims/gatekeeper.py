@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import heappush
 from typing import Final
 
+from timeball.cluster.dispatch.claims.gate_table import NO_GATES, GateTable, reserve
 from timeball.cluster.dispatch.claims.lanes import Entry, Gate, Gathering, Lane, Needs, QueueLanes
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
@@ -44,7 +45,6 @@ _MAX_DOUBLINGS: Final = 12
 _MOVES_BEFORE_PROMISES: Final = 2
 _PASSING: Final = (named_limits.MAX_CONCURRENCY, named_limits.RATE_LIMIT, EARLIER_JOBS)
 """The reasons that end without an operator or a hold, as others finish or time passes."""
-_NO_GATES: Final[dict[str, Gate]] = {}
 
 
 class Gatekeeper:
@@ -66,14 +66,11 @@ class Gatekeeper:
         self._has_key = has_key
         self._is_awaited = is_awaited
         self._queues = ready.lanes
-        self._named: dict[str, dict[str, Gate]] = {}
-        self._keyed: dict[str, dict[str, Gate]] = {}
-        """The gates by key: for each named limit, and for each queue."""
+        self.table = GateTable(state)
         self._lanes: dict[object, Lane] = {}
         self.entries: dict[Execution, Entry] = {}
         self.tickets: dict[Execution, dict[str, Entry]] = {}
         """By the name of the checkpoint."""
-        self._bound: dict[Execution, list[tuple[Gate, int]]] = {}
         self.waiting: dict[str, int] = {}
         """By named limit, the executions of the lanes that wait at its gates."""
         self.timers: TimingWheel[Gate | Lane | Entry] = TimingWheel(now_ms)
@@ -83,7 +80,6 @@ class Gatekeeper:
         """More gates to review, after a change of a whole limit or queue."""
         self._offers: dict[Execution, None] = {}
         """The heads that `run` is about to add to the ready queues."""
-        self._count = 0
         self.max_batch_wait_ms = FOREVER_MS
 
     @property
@@ -184,8 +180,8 @@ class Gatekeeper:
         execution, lane = entry.execution, entry.lane
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
-            self._bound[execution] = _reserve(lane.gates, entry.uses)
-        lane.home.turn = self._next_number()
+            self.table.bound[execution] = reserve(lane.gates, entry.uses)
+        lane.home.turn = self.table.next_number()
         lane.moves = lane.lapses = 0
         self.remove(execution)
         if not is_bound:
@@ -196,7 +192,7 @@ class Gatekeeper:
         """Whether the concurrency key of an execution has room, and no lanes that wait for it."""
         job = execution.job
         key = job.options.concurrency_key
-        has_lanes = key in self._keyed.get(job.queue, _NO_GATES)
+        has_lanes = key in self.table.keyed.get(job.queue, NO_GATES)
         return not key or (not has_lanes and self._has_key(execution))
 
     def _fits(self, lane: Lane, head: Entry, now_ms: int) -> bool:
@@ -207,8 +203,8 @@ class Gatekeeper:
 
     def unbind(self, executions: Iterable[Execution]) -> None:
         """Stop counting executions as bound. The state counts those that it leased."""
-        for execution in executions if self._bound else ():
-            if (shares := self._bound.pop(execution, None)) is not None:
+        for execution in executions if self.table.bound else ():
+            if (shares := self.table.bound.pop(execution, None)) is not None:
                 self._free(shares)
 
     def obstacle(self, execution: Execution) -> Obstacle | None:
@@ -219,7 +215,7 @@ class Gatekeeper:
 
     def waiting_by_key(self, limit: str) -> dict[str, int]:
         """Count the executions that wait at each key of a limit."""
-        gates = self._named.get(limit, _NO_GATES)
+        gates = self.table.named.get(limit, NO_GATES)
         return {key: gate.waiting for key, gate in gates.items() if gate.waiting}
 
     def behind_offers(self, queue: str, task: str) -> int:
@@ -251,7 +247,7 @@ class Gatekeeper:
         for name, entry in list(self.tickets[execution].items()):
             known = None if table is None else table.checkpoints.get(name)
             if known is not None and known.status is not CheckpointStatus.PENDING:
-                entry.lane.home.turn = self._next_number()
+                entry.lane.home.turn = self.table.next_number()
                 self._remove(entry)
             elif execution.state not in HELD:
                 self._remove(entry)
@@ -260,11 +256,11 @@ class Gatekeeper:
 
     def limit_changed(self, limit: str, key: str | None) -> None:
         """Note that a key, or with None the whole of a named limit, may allow more."""
-        self._changed(self._named.get(limit), key)
+        self._changed(self.table.named.get(limit), key)
 
     def key_changed(self, queue: str, key: str | None) -> None:
         """Note that a concurrency key, or with None each one of a queue, may allow more."""
-        self._changed(self._keyed.get(queue), key)
+        self._changed(self.table.keyed.get(queue), key)
 
     def _changed(self, gates: dict[str, Gate] | None, key: str | None) -> None:
         if gates is not None and key is None:
@@ -351,7 +347,7 @@ class Gatekeeper:
             for _ in range(lane.batch_count - 1 if lane.promised else 0):
                 if not self._fits(lane, lane.head, now_ms):
                     break
-                lane.promised += _reserve(lane.gates, lane.head.uses)
+                lane.promised += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
             lane.queue.offered += 1
             self._offers[lane.head.execution] = None
@@ -428,7 +424,7 @@ class Gatekeeper:
         return 0 if allowance is None else allowance.max_cost
 
     def _wait(self, lane: Lane, gate: Gate, *, aside: bool) -> None:
-        lane.gate, lane.stay = gate, self._next_number()
+        lane.gate, lane.stay = gate, self.table.next_number()
         self._count_waiting(lane, lane.size)
         if aside:
             gate.aside = gate.aside or {}
@@ -481,7 +477,7 @@ class Gatekeeper:
         self, lane: Lane, gates: list[Gate], uses: Sequence[LimitUse], now_ms: int
     ) -> None:
         if gates:
-            lane.promised = _reserve(gates, uses)
+            lane.promised = reserve(gates, uses)
             lasts_ms = PROMISE_MS
             if lane.queue is not None and lane.queue.first_promised is None:
                 lane.queue.first_promised = lane
@@ -502,7 +498,7 @@ class Gatekeeper:
             gate.cost -= cost
             if gate.waiting:
                 self._to_review[gate] = None
-            self._drop_if_unused(gate)
+            self.table.drop_if_unused(gate)
 
     # Creating and deleting lanes and gates.
 
@@ -515,8 +511,10 @@ class Gatekeeper:
         key: str,
         batch: Gathering | None = None,
     ) -> Lane:
-        gates = [self._gate(use.limit, use.key, True) for use in uses]
-        key_gate = self._gate(queue.name, key, False) if key and queue is not None else None
+        gates = [self.table.gate(use.limit, use.key, True) for use in uses]
+        key_gate = self.table.gate(queue.name, key, False) if key and queue is not None else None
+        for gate in gates if key_gate is None else [*gates, key_gate]:
+            gate.lanes += 1
         home = key_gate or (gates[0] if gates or batch is None else batch.gate)
         for gate in gates:
             if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
@@ -524,17 +522,6 @@ class Gatekeeper:
         lane = Lane(kind, needs, queue, gates, home)
         lane.key_gate, lane.batch = key_gate, batch
         return lane
-
-    def _gate(self, name: str, key: str, is_named: bool) -> Gate:
-        by_name = self._named if is_named else self._keyed
-        gates = by_name.get(name)
-        if gates is None:
-            gates = by_name[name] = {}
-        gate = gates.get(key)
-        if gate is None:
-            gate = gates[key] = Gate(name, key, is_named, self._next_number())
-        gate.lanes += 1
-        return gate
 
     def _remove(self, entry: Entry) -> None:
         lane, queue = entry.lane, entry.lane.queue
@@ -558,19 +545,7 @@ class Gatekeeper:
             del self._lanes[lane.kind]
         for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
             gate.lanes -= 1
-            self._drop_if_unused(gate)
-
-    def _drop_if_unused(self, gate: Gate) -> None:
-        if gate.lanes or gate.places:
-            return
-        by_name = self._named if gate.is_named else self._keyed
-        del by_name[gate.name][gate.key]
-        if not by_name[gate.name]:
-            del by_name[gate.name]
-
-    def _next_number(self) -> int:
-        self._count += 1
-        return self._count
+            self.table.drop_if_unused(gate)
 
     def close(self) -> None:
         """Break the reference cycles now, because the garbage collector rarely visits old ones."""
@@ -583,11 +558,3 @@ class Gatekeeper:
 def _is_expected(lane: Lane) -> bool:
     """Whether a worker will probably take the lane's head as soon as it is offered."""
     return lane.queue is None or lane.needs in lane.queue.claimed
-
-
-def _reserve(gates: list[Gate], uses: Sequence[LimitUse]) -> list[tuple[Gate, int]]:
-    shares = [(gate, uses[place].cost) for place, gate in enumerate(gates)]
-    for gate, cost in shares:
-        gate.places += 1
-        gate.cost += cost
-    return shares

@@ -78,8 +78,8 @@ class SchedulerHooks:
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
     """Group upcoming executions by queue: whole due times only, at most `most` executions in all.
 
-    A queue's list ends before the first due time at which an execution requires tags or uses named
-    limits. The ready queue then decides which claim gets it.
+    A queue's list ends before the first due time at which an execution requires tags. The ready
+    queue then decides which claim gets it.
     """
     queues: dict[str, list[Execution]] = {}
     decided_ms: dict[str, int] = {}
@@ -90,7 +90,7 @@ def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, 
             break
         for execution in instant:
             queue, options = execution.job.queue, execution.job.options
-            if (options is not NO_OPTIONS and (options.requires or options.limits)) or (
+            if (options is not NO_OPTIONS and options.requires) or (
                 execution.table is not None and (execution.table.places or execution.table.pin)
             ):
                 decided_ms.setdefault(queue, execution.due_ms)
@@ -338,13 +338,15 @@ class LeaseAhead:
                 limiter = self._limits.limiter(queue)
                 if limiter is not None:
                     executions = self._limits.ahead(limiter, executions, now_ms)
+                executions = self._limits.gates.table.ahead(executions, now_ms)
                 waiters, workers = self._takers(queue, 1 if sole else depth - 1, len(executions))
                 most = self._settings.max_executions_per_claim
-                batch_ms = self.batch_ms() if limiter is None else 0
+                batch_ms = 0 if self._limits.has_settings(queue) else self.batch_ms()
                 for waiter, taken in assign_to_claims(
                     waiters, executions, until_ms, span_ms, most, batch_ms, workers
                 ):
                     self._scheduler.reserve(taken)
+                    self._limits.gates.table.bind_ahead(taken)
                     if limiter is not None:
                         limiter.bind(taken)
                     if sole:
@@ -362,10 +364,10 @@ class LeaseAhead:
     def may_bind_sole(self, queue: str) -> bool:
         """Whether the only waiting claim of a queue may be leased ahead.
 
-        Never in a queue with limits: until it is recalled, the lease takes a share of them.
+        Never in a queue with settings: until it is recalled, the lease takes a share of its limits.
         """
         allowed = self.sole.allows(queue, self._timers.monotonic_ms())
-        return allowed and self._limits.limiter(queue) is None
+        return allowed and not self._limits.has_settings(queue)
 
     def hold(self, waiter: Waiter, leases: list[Lease], due_ms: int, now_ms: int) -> bool:
         """Hold a granted claim's response until `due_ms`. Return whether it is a sole claim."""

@@ -337,8 +337,7 @@ class ClaimMatcher:
     def unbind(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """Stop counting executions as bound: their claim has its result."""
         self._scheduler.unbind(taken)
-        if limiter is not None:
-            self._limits.unbind(limiter, taken)
+        self._limits.unbind(limiter, taken)
 
     def granted(self, waiter: Waiter, taken: list[Execution], tokens: list[int]) -> None:
         """Handle a claim's result: deliver the granted leases and requeue the rest."""

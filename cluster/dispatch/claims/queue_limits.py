@@ -183,6 +183,10 @@ class QueueLimits:
         """Return a queue's limiter, or None if it has neither settings nor lanes."""
         return self._limiters.get(queue)
 
+    def has_settings(self, queue: str) -> bool:
+        """Return whether a queue has settings of its own."""
+        return queue in self._state.configured
+
     def push(self, executions: Sequence[Execution]) -> None:
         """Make due executions ready. Those with named limits or a batch go through lanes."""
         now_ms, plain = 0, []
@@ -318,14 +322,16 @@ class QueueLimits:
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
-    def unbind(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
+    def unbind(self, limiter: QueueLimiter | None, executions: Sequence[Execution]) -> None:
         """Free the capacity that a claim in flight had reserved."""
-        limiter.unbind(executions)
         self.gates.unbind(executions)
-        if self._limiters.get(limiter.queue) is limiter:
+        if limiter is not None:
+            limiter.unbind(executions)
+        if limiter is not None and self._limiters.get(limiter.queue) is limiter:
             self._recheck(limiter, executions)
             self._drop_if_unused(limiter.queue)
-        self._run(self._now_ms())
+        if self.gates.has_work:
+            self._run(self._now_ms())
 
     def applied(self, touched: Iterable[Execution | Job], queues: Iterable[str]) -> None:
         """Process the records, queue settings and named limits that a log entry changed."""

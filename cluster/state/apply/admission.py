@@ -57,16 +57,16 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
     """Return whether all limits allow this lease now. If so, take its share of each."""
     limits, now_ms = store.limits, store.log_time_ms
     uses = uses_of(execution, now_ms)
-    if uses and claimed_ms > now_ms:
-        return False  # a hold or a pause may come before its due time
     for use in uses:
         if limits.obstacle(use, now_ms) is not None:
+            return False
+        if claimed_ms > now_ms and limits.is_bucket(use):
             return False
     if not queues.admit(store, execution, claimed_ms):
         return False
     if uses:
         for use in uses:
-            limits.charge(use, now_ms)
+            limits.charge(use, now_ms, claimed_ms)
         awaited = None if execution.table is None else execution.table.awaited_acquire(now_ms)
         if awaited is not None:
             _grant(store, execution, awaited, token)
@@ -116,7 +116,7 @@ def try_acquire(store: Store, execution: Execution, checkpoint: Checkpoint) -> C
         if limits.obstacle(use, now_ms, -own_places) is not None:
             return checkpoint
     for use in uses:
-        limits.charge(use, now_ms)
+        limits.charge(use, now_ms, now_ms)
     checkpoint = _grant(store, execution, checkpoint, execution.token)
     share = limits.shares.get(execution.token) or LeaseShare(execution.token, ())
     places = tuple(dict.fromkeys([*share.places, *_acquisition(checkpoint).places]))
@@ -158,7 +158,7 @@ def settle(store: Store, execution: Execution, name: str, real: Uses) -> WriteSt
     for charged in before.uses:
         excess = uses[charged.limit, charged.key].cost - charged.cost
         if excess > 0:
-            store.limits.charge(replace(charged, cost=excess), now_ms)
+            store.limits.charge(replace(charged, cost=excess), now_ms, now_ms)
         else:
             store.limits.correct(replace(charged, cost=-excess), now_ms, known.finished_ms)
     table.put(replace(known, acquisition=Acquisition(tuple(uses.values()), (), True, before.token)))

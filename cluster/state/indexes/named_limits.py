@@ -213,6 +213,11 @@ class NamedLimits:
         at_ms = None if meter is None else meter.available_at_ms(cost + more_cost)
         return Obstacle(limit, key, RATE_LIMIT, at_ms or 0)
 
+    def is_bucket(self, use: LimitUse) -> bool:
+        """Return whether a key's rate has a burst. A bucket cannot count a start ahead of time."""
+        rate = (self._rule(use.limit, use.key) or _NO_RULE).rate
+        return rate is not None and rate.burst > 0
+
     # Changing.
 
     def define(self, definition: LimitDefinition) -> None:
@@ -249,14 +254,14 @@ class NamedLimits:
         self._measure(key, state)
         self.changed.append((limit, key))
 
-    def charge(self, use: LimitUse, now_ms: int) -> None:
-        """Count a cost against its key's rate, if it has one."""
+    def charge(self, use: LimitUse, now_ms: int, claimed_ms: int) -> None:
+        """Count the cost of work that may start from `claimed_ms` on, if its key has a rate."""
         limit, key, cost = use.limit, use.key, use.cost
         rate = (self._rule(limit, key) or _NO_RULE).rate
         if rate is not None and cost:
             state = self._to_change(limit, key, now_ms + (0 if rate.burst else rate.per_ms))
             meter = state.meter_for(rate) or RateMeter(rate)
-            meter.add(now_ms, now_ms, cost)
+            meter.add(now_ms, claimed_ms, cost)
             state.meter, state.changed_ms = meter, now_ms
             self._measure(key, state)
 

@@ -157,8 +157,8 @@ RULES = (
         "lease-ahead-ignores-required-tags",
         "If an execution requires tags, those due with it are assigned only when they are ready.",
         f"{AHEAD}::group_by_queue",
-        "options.requires or",
-        "False or",
+        "and options.requires",
+        "and False",
         ["test_lease_ahead_does_not_overtake_a_job_that_requires_tags"],
     ),
 )

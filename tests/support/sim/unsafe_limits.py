@@ -24,8 +24,8 @@ def _always(owner: type, method: str, result: object) -> Callable[[], list[Patch
 def _costs_are_not_counted() -> list[Patch]:
     charge = NamedLimits.charge
 
-    def charge_one(self: NamedLimits, use: LimitUse, now_ms: int) -> None:
-        charge(self, replace(use, cost=min(use.cost, 1)), now_ms)
+    def charge_one(self: NamedLimits, use: LimitUse, *times_ms: int) -> None:
+        charge(self, replace(use, cost=min(use.cost, 1)), *times_ms)
 
     return [(NamedLimits, "charge", charge_one)]
 

@@ -15,6 +15,7 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.named_limits import (
     NO_OVERRIDE,
     Allowance,
@@ -315,7 +316,7 @@ class NamedLimitsChecker:
         rate, now_ms = self._rate(key), self._now_ms
         if rate is None or rate.burst or now_ms < self._rate_since_ms.get(key, 0) + _KEPT_MS:
             return
-        since_ms = now_ms - rate.per_ms - rate.per_ms // 50
+        since_ms = now_ms - rate.per_ms - rate.per_ms // 50 - MAX_LOOKAHEAD_MS
         most = sum(
             each.cost for each in self._ledger[key] if max(each.at_ms, each.started_ms) >= since_ms
         )

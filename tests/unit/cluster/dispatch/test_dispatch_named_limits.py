@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 
 import pytest
@@ -201,12 +202,21 @@ async def test_declaring_a_limit_releases_its_keys_in_bounded_steps(world):
     assert len(await world.claim(n=200)) == 100
 
 
-async def test_limited_job_is_not_leased_ahead_nor_overtaken_by_one_that_is(world):
-    await declare(world)
-    claims = [world.start_claim() for _ in range(3)]
-    limited, _ = await world.create(job(api(), priority=9, delay_ms=99), job(delay_ms=99))
-    await world.pass_ms(99)
-    assert (names(claims[0].result()), world.seen.refused) == ([limited], 0)
+async def test_jobs_are_leased_ahead_only_if_all_of_their_due_time_fit(world):
+    await declare(world, rate=TEN_A_SECOND)
+    claims = [world.start_claim() for _ in range(4)]
+    early, _, urgent = await world.create(
+        job(api(4), delay_ms=90), job(api(4), delay_ms=99), job(api(4), priority=9, delay_ms=99)
+    )
+    await world.pass_ms(89)
+    assert [one.job.id for one in world.state.leased.values()] == [early[0]]
+    await world.pass_ms(10)
+    assert [names(claim.result()) for claim in claims if claim.done()] == [[early], [urgent]]
+    assert world.seen.refused == 0
+    await world.pass_ms(1_000)
+    assert len(world.state.leased) == 2, "a cost counts from the due time"
+    await world.pass_ms(1)
+    assert len(world.state.leased) == 3
 
 
 async def test_undelivered_lease_gives_its_cost_back(world):
@@ -275,6 +285,7 @@ async def test_suspended_acquire_is_delivered_when_it_fits_or_at_its_deadline(wo
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_work_with_limits_drains_without_refusals_and_leaves_nothing(world, seed):
     rng, leases, term = random.Random(seed), [], 1
+    waiting = []
     rates = [None, TEN_A_SECOND, RateLimit(20, 1_000, 5), RateLimit(3, 200, 0)]
 
     def uses():
@@ -284,10 +295,16 @@ async def test_random_work_with_limits_drains_without_refusals_and_leaves_nothin
     await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
     for _ in range(250):
         name, key, queue = rng.choice("abc"), rng.choice([None, "", "x"]), rng.choice("qr")
+        leases += [x for one in waiting if one.done() and not one.exception() for x in one.result()]
+        waiting = [one for one in waiting if not one.done()]
         leases = [one for one in leases if one.token in world.state.leased]
         match rng.choices(range(10), [6, 8, 6, 2, 1, 1, 1, 2, 3, 0.2])[0]:
             case 0:
                 fields = {"task": rng.choice("st"), "key": rng.choice(["", "k"])}
+                fields["delay_ms"] = rng.choice([0, 0, 30])
+                waiting += [
+                    world.start_claim(queue, n=2, wait_ms=50) for _ in range(rng.randrange(3))
+                ]
                 new = job(*uses(), queue=queue, priority=rng.choice([5, 5, 6]), **fields)
                 await world.create(*[new] * rng.randint(1, 3))
             case 1:
@@ -316,11 +333,13 @@ async def test_random_work_with_limits_drains_without_refusals_and_leaves_nothin
             case 9:
                 await world.lose_leadership()
                 await world.lead(term := term + 1, step=rng.choice([3, 1_000]))
-        assert sum(map(world.dispatcher.ready_depth, "qr")) == len(world.state.pending) - sum(
-            one.due_ms > world.now_ms for one in world.state.retrying
-        )
-    for lease in leases:
-        await world.succeed(lease)
+        pending = [one for _, bucket in world.state.pending.upto(world.now_ms) for one in bucket]
+        due = [one for one in pending if one.due_ms <= world.now_ms]
+        assert sum(map(world.dispatcher.ready_depth, "qr")) == len(due)
+    await world.pass_ms(100)
+    held = [(one.job.id, one.nominal_ms, token) for token, one in world.state.leased.items()]
+    await world.write(op.Release(held))
+    await asyncio.gather(*waiting, return_exceptions=True)
     for name in "abc":
         await declare(world, name, 2, RateLimit(40, 100, 0))
         await world.write(*[op.ConfigureLimit(name, key, reset=True) for key in (None, "", "x")])
@@ -329,6 +348,8 @@ async def test_random_work_with_limits_drains_without_refusals_and_leaves_nothin
             await work(world, 250, "qr", 250)
     assert (len(world.state.pending), world.seen.refused) == (0, 0)
     gates = world.dispatcher._scheduler.limits.gates
-    assert not any([gates._named, gates._keyed, gates._lanes, gates.tickets, gates.waiting])
+    assert not any(
+        [gates.table.named, gates.table.keyed, gates._lanes, gates.tickets, gates.waiting]
+    )
     assert gates.timers.next_expiry() is None
     assert world.dispatcher._scheduler.limits.limiter("r") is None
