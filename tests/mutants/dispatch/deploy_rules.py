@@ -88,7 +88,7 @@ RULES = (
         f"{PINS}::undo",
         "_set(store, execution, None)",
         "pass",
-        ["test_declined_job_is_not_pinned_to_the_version_that_declined_it"],
+        ["test_prefetched_job_that_never_started_is_not_pinned"],
     ),
     Mutant(
         "lost-decline-pins-for-ever",
