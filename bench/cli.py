@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from timeball.bench.archive.commands import archive
+from timeball.bench.batches import batches
 from timeball.bench.bulk import bulk
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
@@ -35,7 +36,7 @@ from timeball.cluster.dev.time_limits import in_time
 
 __all__ = ["bench", "demo"]
 
-_FAULTS = (bulk, capacity, chaos, hangups, history, limits, members, restore, timetables)
+_FAULTS = (batches, bulk, capacity, chaos, hangups, history, limits, members, restore, timetables)
 _COSTS = (archive, durable, growth, round_trip, schedule_apply, ui, workflow)
 for _command in (*_FAULTS, *_COSTS):
     bench.add_command(_command)

@@ -100,6 +100,12 @@ _pending = option(
     click.IntRange(0, 20_000_000),
     default=0,
 )
+_batch_task = option(
+    "--batch-task",
+    "With --client library: use a batch task with this size.",
+    click.IntRange(0, 1_000),
+    default=0,
+)
 _limit_keys = option(
     "--limit-keys",
     "Give the jobs a named limit with this many keys, which they use in turn and never exhaust.",
@@ -187,7 +193,7 @@ def fire_lag(**given: Any) -> None:
 
 
 @bench.command()
-@combined(_search, _limit_keys, _urls, _plot_file, _json_file)
+@combined(_search, _batch_task, _limit_keys, _urls, _plot_file, _json_file)
 def peak(**given: Any) -> None:
     """Find the highest sustainable rate. Each rate is tried on a new cluster."""
     _run("Peak", peaks.peak, **given)
@@ -284,6 +290,8 @@ def _run(
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
+    if options.client == "raw" and options.batch_task:
+        raise click.UsageError("--batch-task requires --client library")
     result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))
     figures, observed = result if isinstance(result, tuple) else (result, None)
     try:

@@ -44,6 +44,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether each job has an idempotency key, of 36 characters."""
     partition_key: str = ""
     """Empty: each execution is partitioned by its own id."""
+    batch_task: int = 0
+    """If not 0, the library's task is a batch task with this size."""
     limit_keys: int = 0
     """If not 0, the jobs use this many keys of the limit `LIMIT` in turn."""
     total: int

@@ -71,6 +71,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     claim: int | None = None
     """Maximum executions per claim. None means 1 if `batch` is 1, otherwise `CLAIM`."""
     pending: int = 0
+    batch_task: int = 0
     limit_keys: int = 0
     limit_backlog: int = 0
     kill_leader_every_s: float = 0.0
@@ -200,6 +201,7 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
         jobs_per_post=per_post,
         client=options.client,
         concurrency=options.concurrency,
+        batch_task=options.batch_task,
         limit_keys=options.limit_keys,
         give_up_ms=int(1000 * (options.warmup_s + options.seconds)) if options.give_up else 0,
     )

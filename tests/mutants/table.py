@@ -27,6 +27,7 @@ from mutants.api import (
 )
 from mutants.dispatch import (
     backup_rules,
+    batch_rules,
     catchup_rules,
     deploy_rules,
     dispatch_rules,
@@ -113,6 +114,7 @@ MUTANTS = (
     *declaration_rules.RULES,
     *key_rules.RULES,
     *debounce_rules.RULES,
+    *batch_rules.RULES,
     *deploy_rules.RULES,
     *deadline_and_pause_rules.RULES,
     *durable_rules.RULES,

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from support.sim import limit_uses, run, store
 from support.sim.checks.tasks import Step as ProgramStep
 from support.sim.clients import (
+    batches,
     deploys,
     durable,
     enqueuers,
@@ -233,6 +234,7 @@ ENDS_AT_A_VIOLATION = (
     "_is_over",
     lambda self: self.done or bool(self._consensus_checker.violations),
 )
+BATCHES = Scenario(4, patches=[(batches, "MEAN_PAUSE_S", 0.2), ENDS_AT_A_VIOLATION], batches=True)
 DEPLOYS = Scenario(8, patches=[(deploys, "MEAN_PAUSE_S", 0.5), ENDS_AT_A_VIOLATION], deploys=True)
 STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
 STORE = Scenario(
@@ -315,6 +317,9 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "outbox-stale-send-is-accepted": (OUTBOX, {"outbox_twice"}),
     "shared-request-is-repeated-under-a-new-id": (ENQUEUES, {"enqueue_twice"}),
     "job-sent-alone-gets-a-new-time-limit": (UNANSWERED, {"deadline"}),
+    "lost-batch-uses-every-attempt": (BATCHES, {"batch_blame"}),
+    "failed-call-fails-every-job": (BATCHES, {"batch_blame"}),
+    "batch-mixes-keys": (BATCHES, {"batch_call"}),
     "misfit-is-not-declined": (DEPLOYS, {"declined_fails"}),
     "declined-job-returns-to-its-code": (DEPLOYS, {"declined_spins"}),
     "child-has-no-version": (DEPLOYS, {"pinned"}),

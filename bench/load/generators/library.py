@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from timeball.bench.load.generators.control import Control
@@ -19,6 +20,7 @@ from timeball.bench.load.generators.submissions import Submissions
 from timeball.bench.load.plan import LIMIT, Plan, read_payload, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, WorkerRecord
 from timeball.client import (
+    App,
     At,
     Claimed,
     Client,
@@ -29,6 +31,7 @@ from timeball.client import (
     Overloaded,
     Report,
     Success,
+    Task,
     Unavailable,
     Worker,
     configure,
@@ -39,6 +42,8 @@ from timeball.client import (
 from timeball.client.limits import Limit
 from timeball.client.messages import LimitUse
 
+_WAIT = timedelta(milliseconds=5)
+"""Of a batch task. It counts as lag."""
 _started: list[tuple[int, str, Delivery]] = []
 """Start time, argument and delivery of the calls that are not in the log yet."""
 
@@ -47,6 +52,18 @@ _started: list[tuple[int, str, Delivery]] = []
 async def stamp(payload: str) -> None:
     """Note when this call started."""
     _started.append((time.time_ns(), payload, current_execution().delivery))
+
+
+async def _stamp_all(payload: list[str]) -> None:
+    now_ns, jobs = time.time_ns(), current_execution().batch
+    _started.extend([(now_ns, one, job.delivery) for one, job in zip(payload, jobs, strict=True)])
+
+
+def _task_of(plan: Plan) -> Task[[str], Any]:
+    if not plan.batch_task:
+        return stamp.with_options(queue=plan.queue)
+    define = App("bench", queue=plan.queue).batch(size=plan.batch_task, wait=_WAIT, name="stamp")
+    return define(_stamp_all)
 
 
 class LoggingClient(Client):
@@ -88,7 +105,7 @@ async def work(plan: Plan, _number: int, control: Control) -> None:
     options: dict[str, Any] = {"concurrency": plan.concurrency} if plan.concurrency else {}
     client = LoggingClient(plan.urls)
     async with client:
-        worker = Worker(client, tasks=[stamp.with_options(queue=plan.queue)], **options)
+        worker = Worker(client, tasks=[_task_of(plan)], **options)
         await control.ready()
         async with worker:
             await control.stopped(lambda: client.log.settled)
@@ -107,6 +124,7 @@ class LibrarySubmitter(Submissions):
         is_single = plan.jobs_per_post == 1
         super().__init__(plan, number, start_ms, CALLS if is_single else plan.submitter_connections)
         self._group = group
+        self._task = _task_of(plan)
 
     def _submit(self, _batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
         self._group.create_task(self._send(numbers, dues_ms, sent_ns))
@@ -123,9 +141,9 @@ class LibrarySubmitter(Submissions):
         self._answered(numbers, bytes(outcomes), sent_ns)
 
     async def _create(self, numbers: range, dues_ms: list[int]) -> list[JobCreated]:
-        queue = self._plan.queue
+        queue, batch = self._plan.queue, self._task.options.get("batch")
         if self._plan.jobs_per_post == 1:
-            scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
+            scheduled = self._task.with_options(schedule=At(dues_ms[0]))
             if self._plan.limit_keys:
                 key = numbers[0] % self._plan.limit_keys
                 scheduled = scheduled.with_options(limits=[Limit(LIMIT).key(key)])
@@ -134,9 +152,10 @@ class LibrarySubmitter(Submissions):
         jobs = [
             NewJob(
                 queue=queue,
-                payload=stamp.envelope(write_payload(number)),
+                payload=self._task.envelope(write_payload(number)),
                 schedule=At(due_ms),
                 limits=self._limits(number),
+                batch=batch,
             )
             for number, due_ms in zip(numbers, dues_ms, strict=True)
         ]

@@ -1,4 +1,4 @@
-"""How many jobs a batch job may share its call with (decision 0048).
+"""How many jobs a batch job may share its call with (decision 0049).
 
 A call that loses its worker or times out does not say which of its jobs is to blame. So each such
 attempt makes the job's next batch smaller, and only an attempt that had a call to itself counts.

@@ -10,7 +10,7 @@ import importlib
 from pathlib import Path
 from typing import Any
 
-from mutants.dispatch import deploy_rules, task_rules, timetable_rules
+from mutants.dispatch import batch_rules, deploy_rules, task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import change_rules, flow_rules
 from mutants.state import (
@@ -47,6 +47,9 @@ _OTHERS = (
     "misfit-is-not-declined",
     "declined-job-returns-to-its-code",
     "child-has-no-version",
+    "lost-batch-uses-every-attempt",
+    "failed-call-fails-every-job",
+    "batch-mixes-keys",
     "ended-run-is-still-counted",
 )
 BY_NAME: dict[str, Mutant] = {
@@ -60,6 +63,7 @@ BY_NAME: dict[str, Mutant] = {
         *lifecycle_rules.RULES,
         *outbox_rules.RULES,
         *task_rules.RULES,
+        *batch_rules.RULES,
         *deploy_rules.RULES,
         *workflow_rules.RULES,
     )

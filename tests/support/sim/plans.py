@@ -36,6 +36,7 @@ FEATURES = {
     "shared_enqueues": 1,
     "store": 1,
     "deploys": 2,
+    "batches": 2,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -45,7 +46,7 @@ _WORK = 350_000
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
-_BROKEN_BY_LEAP |= {"deploys", "tellers"}
+_BROKEN_BY_LEAP |= {"batches", "deploys", "tellers"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -94,6 +95,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real workers use an object store, and clean it up."""
     deploys: bool = False
     """Whether real workers of several versions decline jobs, and run pinned ones."""
+    batches: bool = False
+    """Whether real workers run a batch task, and other jobs have batches."""
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -165,6 +168,7 @@ def plan(
         shared_enqueues="shared_enqueues" in on,
         store="store" in on,
         deploys="deploys" in on,
+        batches="batches" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

@@ -28,6 +28,7 @@ from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
+from support.sim.clients.batches import BatchWorkload
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.deploys import DeployWorkload
 from support.sim.clients.durable_workload import DurableWorkload
@@ -165,6 +166,7 @@ class Simulation:
         self.tellers = TellerWorkload(self._around, plan.seed, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
+        self.batches = BatchWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -267,8 +269,8 @@ class Simulation:
             self._submitters += self.tellers.start()
         if plan.store:
             self._submitters += self.stored.start()
-        if plan.deploys:
-            self._submitters += self.deploys.start()
+        for is_on, workload in [(plan.deploys, self.deploys), (plan.batches, self.batches)]:
+            self._submitters += workload.start() if is_on else []
         if plan.notifications:
             self._submitters.append(Subscriber(*self._parts("subscriber")))
         if plan.searches:

@@ -55,6 +55,7 @@ DURABLE = "durable"
 TELLERS = "tellers"
 STORED = "stored"
 DEPLOYED = "deployed"
+BATCHED = "batched"
 LIMITED = "limited"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
@@ -67,6 +68,7 @@ SEPARATE = (
     DURABLE,
     STORED,
     DEPLOYED,
+    BATCHED,
     LIMITED,
     NOTIFIED,
     TELLERS,
@@ -111,6 +113,14 @@ class Environment(msgspec.Struct, eq=False):
     """Returns the named limits for a new job, if any."""
     named_limits: NamedLimitsChecker | None = None
     demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
+    batch_rng: random.Random | None = None
+    """Set while jobs of all kinds may have a `batch`."""
+
+    def batch(self) -> messages.Batch | None:
+        """Return the `batch` for a new job, if any."""
+        if self.batch_rng is None:
+            return None
+        return self.batch_rng.choice([None, messages.Batch(4, 100), messages.Batch(2, 0, "key")])
 
     @property
     def is_calm(self) -> bool:
@@ -274,6 +284,7 @@ class Submitter(Client):
             ),
             timeout_ms=rng.choice([None, None, None, 1_500]),
             limits=around.limit_uses(),
+            batch=around.batch(),
         )
         job = with_options(job, self._demanding)
         if around.tasks:

@@ -56,6 +56,7 @@ class Debouncer(Client):
                 idempotency_key=rng.choice([None, f"{self.name}-key-{number}"]),
                 debounce=rng.choice(_SETTINGS),
                 limits=around.limit_uses(),
+                batch=around.batch(),
             )
             sent_ms = around.true_ms() + around.earliest_lead_ms
             execution_id = await self._create(job)

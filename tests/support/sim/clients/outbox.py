@@ -16,6 +16,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import msgspec
+
 from support.sim import threads
 from support.sim.clients.base import RELAYED, Environment
 from support.sim.clients.real_client import drain, real_client, real_sync_client
@@ -105,6 +107,7 @@ class Relays:
             for _ in range(rng.randint(1, 3)):
                 uses = around.limit_uses()
                 job = messages.NewJob(queue=RELAYED, payload=self._rows, retry=_RETRY, limits=uses)
+                job = msgspec.structs.replace(job, batch=around.batch())
                 row = job_row(encode(job))._replace(key=f"{self._rows:016}")
                 self._execute(*next(table.inserts("sqlite", [row])))
                 self._rows += 1

@@ -150,6 +150,7 @@ class Timekeeper(Client):
             "retry": messages.Retry(max_attempts=attempts, initial_ms=100, max_ms=500),
             "timeout_ms": rng.choice([None, None, 1_500]),
             "limits": self.around.limit_uses(),
+            "batch": self.around.batch(),
         }
         if self._named:
             path, body = f"/v1/jobs/by-name/{self.name}", messages.JobPut(**definition)

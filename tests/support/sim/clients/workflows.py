@@ -33,6 +33,7 @@ def random_steps(
             retry=messages.Retry(max_attempts=rng.choice([1, 2, 4]), initial_ms=50, max_ms=500),
             expires_after_ms=rng.choice([None] * 11 + [300]),
             limits=client.around.limit_uses(),
+            batch=client.around.batch(),
             after=tuple(after),
             when=rng.choice(["success"] * 4 + ["failure", "always"]) if after else "success",
         )

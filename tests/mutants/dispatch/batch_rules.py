@@ -1,0 +1,85 @@
+"""Batch tasks: what a call gets, and who is to blame when it fails."""
+
+from mutants.mutant import Mutant
+
+GATES = "cluster/dispatch/claims/gatekeeper.py::Gatekeeper"
+MODEL = "cluster/state/model/batches.py"
+KILLS = "test_an_item_that_kills_its_workers_is_the_only_dead_letter"
+RAISES = "test_a_call_that_raises_fails_only_the_item_to_blame"
+KEYS = "test_workers_split_no_batch_and_mix_no_keys_and_a_batch_takes_one_slot"
+
+RULES = (
+    Mutant(
+        "lost-batch-uses-every-attempt",
+        "A lost attempt that shared its call is not counted.",
+        f"{MODEL}::refund_if_shared",
+        "if batch_size(execution) > 1:",
+        "if False:",
+        [KILLS, "test_a_call_that_times_out_fails_only_the_item_to_blame"],
+    ),
+    Mutant(
+        "lost-batch-stays-together",
+        "A job that has lost two attempts gets a call to itself.",
+        f"{MODEL}::batch_size",
+        "if losses >= _LOSSES_UNTIL_ALONE:",
+        "if False:",
+        [KILLS],
+        hangs=True,
+    ),
+    Mutant(
+        "full-memory-forgets-lost-batches",
+        "A lack of memory does not put an item that kills its workers back into a batch.",
+        "cluster/state/apply/budget.py::shed_details",
+        "(*earlier, attempt) if earlier else attempt",
+        "attempt",
+        ["test_batches_shrink_to_one_job_although_memory_is_short"],
+    ),
+    Mutant(
+        "failed-call-fails-every-job",
+        "A call that raises is repeated in halves.",
+        "client/handlers/batches.py::end_call",
+        "elif len(open_jobs) == 1 or is_about_each(ended, call):",
+        "else:",
+        [RAISES],
+    ),
+    Mutant(
+        "halves-share-one-timeout",
+        "Each call for a part of a batch has the whole timeout.",
+        "client/worker/batches.py::BatchCalls.end",
+        "        self._pause_timeouts(undecided)\n",
+        "",
+        [RAISES],
+    ),
+    Mutant(
+        "batch-mixes-keys",
+        "The jobs of a call have one value of `per`.",
+        "client/tasks/batch.py::BatchTask._with_key",
+        "batch.wait_ms, key)",
+        "batch.wait_ms)",
+        [KEYS],
+    ),
+    Mutant(
+        "batch-does-not-wait",
+        "The leader offers a batch only when it is full or has waited.",
+        f"{GATES}._gathers",
+        "if batch.until_ms <= now_ms:",
+        "if True:",
+        ["test_full_batches_go_at_once_and_the_rest_after_the_wait", KEYS],
+    ),
+    Mutant(
+        "batch-has-any-size-in-bytes",
+        "A batch is bounded in bytes.",
+        "cluster/dispatch/claims/queue_limits.py::QueueLimits._batch",
+        " if size < MAX_BATCH_BYTES else None",
+        "",
+        ["test_batches_are_bounded_in_bytes"],
+    ),
+    Mutant(
+        "one-cancel-stops-the-call",
+        "A call goes on while any of its jobs is wanted.",
+        "client/worker/lease.py::BatchCall.follow_jobs",
+        "not all(",
+        "not any(",
+        ["test_cancelling_a_job_stops_its_call_only_if_it_is_the_last"],
+    ),
+)
