@@ -1,6 +1,6 @@
 """Real workers of a batch task, whose items succeed, fail, fail their whole call, or hang.
 
-Each job has one attempt, and they are enqueued directly, as children and as follow-ups. A good
+Each job has one attempt, and they are enqueued directly and as children. A good
 item may die only of attempts that it lost while it had a call to itself. While this workload runs,
 the other clients give some of their jobs a `batch` too.
 """
@@ -57,9 +57,12 @@ def make_app(workload: BatchWorkload) -> App:
     @app.task(name="parent", retry=Retry(max_attempts=100, backoff="fixed", initial_ms=300))
     async def parent(items: list[Item]) -> None:
         run = current_execution()
-        with contextlib.suppress(TaskFailed):
-            await run.call("child", index.step(items[0]))
-        run.follow_up(index.step(item) for item in items[1:])
+
+        async def call(item: Item) -> None:
+            with contextlib.suppress(TaskFailed):
+                await run.call(f"child {item.number}", index.step(item))
+
+        await asyncio.gather(*map(call, items[:3]))
 
     return app
 

@@ -1,7 +1,9 @@
 """Batch tasks, with real workers in virtual time and inline."""
 
 import asyncio
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -11,6 +13,7 @@ from support.tasks import batches
 from timeball.client import (
     App,
     InvalidRequest,
+    Outbox,
     RateLimit,
     Retry,
     RetryLater,
@@ -390,3 +393,18 @@ def test_mistakes_are_refused_where_they_are_made(app):
     assert task([Document("a", "b")]) == 1
     with RecordingCluster(tasks=app), pytest.raises(InvalidRequest):
         task.enqueue([Document("a", "b")])
+
+
+async def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        app = App("shop", outbox=Outbox(f"sqlite:///{tmp_path / 'shop.db'}"))
+
+        @app.batch(size=2, per="index")
+        async def index(documents: list[Document]) -> None:
+            calls.append([each.index for each in documents])
+
+        async with VirtualCluster(tasks=app) as cluster:
+            with database:
+                index.using(database).enqueue_many(each(Document(name, "") for name in "abab"))
+            await cluster.advance(seconds=5)
+    assert sorted(calls) == [["a", "a"], ["b", "b"]]
