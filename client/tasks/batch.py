@@ -248,7 +248,8 @@ def _handle_plain(task: BatchTask[Any, Any], alone: Any, context: ExecutionConte
 async def _handle_async(task: BatchTask[Any, Any], alone: Any, context: ExecutionContext) -> object:
     if BATCH_NOTE not in context.notes:
         return await alone(context)
-    return await task._handle_call(context, blocking=False)
+    await task._handle_call(context, blocking=False)
+    return None
 
 
 def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]:

@@ -34,6 +34,7 @@ from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.declarations import Declaration, StoreUse
 from timeball.cluster.state.schema.definitions import (
     At,
+    Batch,
     Cron,
     Dates,
     Debounce,
@@ -363,6 +364,24 @@ class Recorder:
                 reports = [operations.Decline([failure]), operations.Fail([failure])]
                 move = operations.MoveRuns([name], *rng.sample(versions, 2))
                 chosen.append(rng.choice([claim, claim, *reports, move]))
+            self.apply(index, chosen)
+            if created := self.machine.job(index * operations.NUMBERED_PER_ENTRY):
+                runs.append(created.executions)
+
+    def record_batches(self, count: int) -> None:
+        """Append entries in which the attempts of batch jobs expire, time out and fail."""
+        rng, runs = self.rng, []
+        for _ in range(count):
+            index, options = self.entries[-1][0] + 1, Options(batch=Batch(rng.choice([2, 9]), 5))
+            self.now_ms += 2_000
+            job = operations.NewJob("batches", b"\xc0", retry=RetryPolicy(2), options=options)
+            chosen = [CreateJobs("", [job])]
+            for run in runs[-8:]:
+                name = (run.job.id, run.nominal_ms)
+                failure = operations.Failure(*name, run.token, timed_out=rng.random() < 0.7)
+                ends = [operations.Expire([(*name, run.token, False)]), operations.Fail([failure])]
+                claim = Claim("w0", "", 5_000, [name])
+                chosen.append(rng.choice(ends) if run.token in self.machine.leased else claim)
             self.apply(index, chosen)
             if created := self.machine.job(index * operations.NUMBERED_PER_ENTRY):
                 runs.append(created.executions)
@@ -977,6 +996,7 @@ def main() -> None:
     recorder.record_named_limits(150)
     recorder.record_deploys(40)
     recorder.record_awaited_jobs(60)
+    recorder.record_batches(20)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

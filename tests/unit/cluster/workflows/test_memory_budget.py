@@ -7,10 +7,11 @@ import pytest
 from support.sim.checks.sizes import check_sizes
 from support.workflows.state_driver import Driver, steps
 from timeball.cluster.state.apply.budget import DETAILS_DROPPED
+from timeball.cluster.state.model.batches import batch_size
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.definitions import Batch, Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
 from timeball.cluster.state.schema.settings import Budget, QueueChange
@@ -101,6 +102,17 @@ def test_errors_of_retried_jobs_are_shortened_when_memory_is_short(driver):
     assert last.latest.error.message.endswith(DETAILS_DROPPED)
     fail(last)
     assert (last.state, last.latest.error.backtrace) == (ExecutionState.DEAD, "b" * 8_000)
+
+
+def test_batches_shrink_to_one_job_although_memory_is_short(driver):
+    created = create(driver, retry=RetryPolicy(1), options=Options(batch=Batch(100)))
+    execution, sizes = driver.machine.job(created.job).executions, []
+    fill(driver, payload=b"")
+    for _ in range(3):
+        driver.now_ms += 10_000
+        sizes.append(batch_size(execution))
+        assert driver.apply(op.Expire([(*driver.lease(execution), False)])) == [ItemResult.ACCEPTED]
+    assert (sizes, execution.state) == ([100, 10, 1], ExecutionState.DEAD)
 
 
 def test_step_result_beyond_the_memory_budget_fails_its_attempt(driver):
