@@ -398,7 +398,7 @@ def test_mistakes_are_refused_where_they_are_made(app):
 async def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
     with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
         app = App("shop", outbox=Outbox(tmp_path / "shop.db"))
-        app.outboxes[0].create_table()
+        app.outboxes[0].create_tables()
 
         @app.batch(size=2, per="index")
         async def index(documents: list[Document]) -> None:
