@@ -395,17 +395,17 @@ def test_mistakes_are_refused_where_they_are_made(app):
         task.enqueue([Document("a", "b")])
 
 
-async def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
-        app = App("shop", outbox=Outbox(tmp_path / "shop.db"))
-        app.outboxes[0].create_tables()
+def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
+    outbox = Outbox(tmp_path / "shop.db")
+    outbox.create_tables()
+    app = App("shop", outbox=outbox)
 
-        @app.batch(size=2, per="index")
-        async def index(documents: list[Document]) -> None:
-            calls.append([each.index for each in documents])
+    @app.batch(size=2, per="index")
+    def index(documents: list[Document]) -> None:
+        calls.append([each.index for each in documents])
 
-        async with VirtualCluster(tasks=app) as cluster:
-            with database:
-                index.using(database).enqueue_many(each(Document(name, "") for name in "abab"))
-            await cluster.advance(seconds=5)
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database, ImmediateCluster(tasks=app):
+        with database:
+            index.using(database).enqueue_many(each(Document(name, "") for name in "abab"))
+        outbox.relay()
     assert sorted(calls) == [["a", "a"], ["b", "b"]]
