@@ -61,7 +61,12 @@ from timeball.client.values.value_types import encode_message
 log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
-_CALLS = {**CALLS, **REQUEST_CALLS, "acquire": AcquireCall, "wait_for": JobWait}
+_CALLS: dict[str, type[DurableCall]] = {
+    **CALLS,
+    **REQUEST_CALLS,
+    "acquire": AcquireCall,
+    "wait_for": JobWait,
+}
 
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:

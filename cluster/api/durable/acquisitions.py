@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
@@ -32,9 +32,8 @@ def parse_acquire(
     call: ApiCall, item: messages.CheckpointWrite, limits: messages.LimitUses
 ) -> CheckpointWrite | Written:
     """Return the write to propose, or the result if there is nothing to change."""
-    fields = {"limits": limits, "settle": item.settle, "call_hash": item.call_hash}
-    head = item.execution_id, item.token, item.name
-    if not limits or astuple(item) != astuple(messages.CheckpointWrite(*head, "sleep", **fields)):
+    bare = messages.CheckpointWrite(item.execution_id, item.token, item.name, "sleep")
+    if not limits or replace(item, limits=None, settle=False, call_hash=0) != bare:
         raise InvalidRequest.at("limits", "needs the kind 'sleep', at least one limit, and no time")
     services, identity = call.services, call.identity(item.execution_id)
     execution, known = services.state.execution(*identity), _stored(call, item)
