@@ -25,6 +25,7 @@ from timeball.client.messages import (
     QUEUE_NAME,
     DeclaredLimit,
     LimitUse,
+    TaskLimit,
 )
 from timeball.client.messages.validation import suggestion
 
@@ -37,6 +38,7 @@ class _FromCall(NamedTuple):
     names: tuple[str, ...] | None
     compute: Callable[..., object]
     text: str
+    is_path: bool = False
 
     def value(self, arguments: Mapping[str, Any]) -> object:
         names = arguments if self.names is None else self.names
@@ -136,6 +138,15 @@ class Limit:
             cost = self._whole_cost(self._value(cost, arguments))
         return LimitUse(self.name, key or "", cost)
 
+    def for_declaration(self) -> TaskLimit:
+        """Return this use as the cluster can repeat it for a call from another language."""
+        key, cost = self._key, self._cost
+        if any(isinstance(each, _FromCall) and not each.is_path for each in (key, cost)):
+            return TaskLimit(self.name, sensitive=self.sensitive, computed=True)
+        key, key_from = ("", key.text) if isinstance(key, _FromCall) else (key or "", "")
+        cost, cost_from = (1, cost.text) if isinstance(cost, _FromCall) else (cost, "")
+        return TaskLimit(self.name, key, cost, key_from, cost_from, self.sensitive)
+
     def _with(self, **changes: object) -> Limit:
         changed = copy.copy(self)
         vars(changed).update(changes)
@@ -155,7 +166,9 @@ class Limit:
     def _from_call(self, source: object, method: str) -> _FromCall:
         if isinstance(source, str):
             name, *path = source.split(".")
-            return _FromCall((name,), lambda **one: self._follow(one[name], path, source), source)
+            return _FromCall(
+                (name,), lambda **one: self._follow(one[name], path, source), source, is_path=True
+            )
         if not callable(source):
             raise TypeError(
                 f"limit {self.name!r}: {method} takes an argument's name or a function, got "

@@ -27,6 +27,7 @@ the current request, and reacts to the response.
 | 0.12.0 | `watched` for an outbox | treats the rows' jobs as ended | `Sender.mark_ended` |
 | 0.12.0 | an execution by its job's id | lists the job's executions | `api.executions` |
 | 0.14.0 | `min_index` for events | omits it | `transport.sse` |
+| 0.15.0 | declared tasks | declares them after the upgrade | `worker.declarer` |
 | 0.15.0 | declines | runs the job, which fails | `worker.reporter` |
 | 0.15.0 | `tags` in a worker's description | omits them | `worker.registration` |
 | 0.15.0 | `limits` in a declaration | omits them, and reports them as refused | `api.queues` |

@@ -29,6 +29,7 @@ from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_k
 from timeball.client.api.limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
+from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
@@ -65,6 +66,7 @@ class Client(
     LimitCalls,
     NotificationCalls,
     QueueCalls,
+    TaskCalls,
     TimetableCalls,
     VersionCalls,
     WorkerCalls,
@@ -280,6 +282,7 @@ _CHANGES = {
     "jobs": "cancel update_job put_job pause_job resume_job backfill_job",
     "executions": "pause_execution resume_execution",
     "schedules": "declare_schedules apply_schedules",
+    "tasks": "enqueue_task declare_tasks",
     "durable tasks": "send_message end_sleep",
     "workflows": "cancel_workflow retry_workflow",
     "dead letters": "replay purge replay_matching purge_matching",

@@ -31,6 +31,7 @@ _BUILT_IN = {
     "schedule": "commands.schedules",
     "stats": "commands.history",
     "store": "commands.store",
+    "task": "commands.tasks",
     "top": "top.command",
     "versions": "commands.versions",
     "worker": "commands.run_worker",

@@ -73,6 +73,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
 
     function = run_async if inspect.iscoroutinefunction(task.func) else run
     made = Task(function, name=task.module_path, options={"queue": task.queue_name})
+    made.is_declared = False
     made.declared_options = {**made.options, "limits": declared_limits(task)}  # for its worker
     made.fit = _DjangoFit(task)
     return made

@@ -7,7 +7,6 @@ with several jobs, see `handlers.batches`.
 from __future__ import annotations
 
 import functools
-import hashlib
 import inspect
 import os
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ from timeball.client.handlers.outcomes import ResultNotStored, encode_result
 from timeball.client.handlers.run_hooks import TaskRun, closing_hooks, logging_errors
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
+from timeball.client.messages.tasks import batch_key
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
@@ -41,7 +41,6 @@ from timeball.client.workflows.steps import INPUTS
 
 T = TypeVar("T")
 R = TypeVar("R")
-_MAX_PLAIN_KEY = 100
 
 
 class BatchTask(Task[[T], R]):
@@ -56,6 +55,7 @@ class BatchTask(Task[[T], R]):
         self._of_list = function
         (self._argument,) = self._parameters.signature.parameters
         self._per = [path.split(".") for path in per]
+        self.batch_per = tuple(f"{self._argument}.{path}" for path in per)
         item = self._parameters.type_of(self._argument).kind
         fields = fields_of(item)
         for first, *_ in self._per:
@@ -91,16 +91,12 @@ class BatchTask(Task[[T], R]):
             return options
         try:
             values = [reduce(_field, path, item) for path in self._per]
-            key = values[0] if len(values) == 1 else None
-            if type(key) is not str or key.startswith("[") or not key.isprintable():
-                key = msgspec.json.encode(values, order="deterministic").decode()
+            key = batch_key(values, bool(self.sensitive))
         except (AttributeError, LookupError, TypeError, UnicodeError) as error:
             raise TypeError(
                 f"{self.name}: each item needs a string, a number or similar data in "
                 f"{', '.join(map('.'.join, self._per))}, which its batches are per ({error!r})"
             ) from None
-        if self.sensitive or len(key) > _MAX_PLAIN_KEY:
-            key = hashlib.sha256(key.encode()).hexdigest()
         return {**options, "batch": Batch(batch.size, batch.wait_ms, key)}
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:

@@ -107,6 +107,11 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         headers: The headers that `with_options` has set.
     """
 
+    batch_per: tuple[str, ...] = ()
+    """Of a batch task: the paths of the values that are equal within a batch."""
+    is_declared = True
+    """Whether workers describe it to the cluster (for integrations that wrap the arguments)."""
+
     def __init__(
         self,
         function: Callable[P, R],

@@ -21,7 +21,7 @@ from timeball.cluster.dev.embedded import EmbeddedNode, ExecutionState
 
 Sender = Callable[[Send], Awaitable[Reply | NoReply]]
 
-_POLLS = ("/v1/claims", "/v1/workers/", "/v1/schedules/declare", "/v1/queues")
+_POLLS = ("/v1/claims", "/v1/workers/", "/v1/schedules/declare", "/v1/queues", "/v1/tasks")
 _WITHDRAW = "/v1/claims/withdraw"
 _OUTCOMES = ("replied", "rejected", "unanswered", "expired")
 _MIN_HOLD_MS = 10_000
@@ -64,7 +64,7 @@ class Dormancy:
         if send.method == "GET" and send.headers.get("Prefer", "").startswith("wait="):
             return await self._wait_for_end(send, sender)
         is_poll = send.path.startswith(_POLLS) and send.method in ("POST", "PUT")
-        is_action = send.path.startswith((_WITHDRAW, "/v1/queues/"))
+        is_action = send.path.startswith((_WITHDRAW, "/v1/queues/", "/v1/tasks/"))
         if not (is_poll and not is_action and is_in_worker()):
             self.wake()
             return await sender(send)

@@ -1,4 +1,4 @@
-"""Declares a worker's periodic tasks and queues when it starts, and confirms them while it runs.
+"""Declares a worker's tasks, schedules and queues when it starts, and confirms them while it runs.
 
 The confirmations keep an older worker from undoing a change (decision 0033). They write nothing to
 the cluster's log.
@@ -15,10 +15,11 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.queues import refusals, subject_of
-from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
-from timeball.client.messages import DeclarationResult
+from timeball.client.errors import Conflict, OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.client.messages import DeclarationResult, TaskDeclarations
 from timeball.client.older_servers import lacks_route
 from timeball.client.tasks import Task
+from timeball.client.tasks.declarations import task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.tasks.queues import queue_declarations
 
@@ -100,6 +101,32 @@ class Declarer:
             if not results:
                 return
             request, logged = replace(request, force=False), results
+            await asyncio.sleep(INTERVAL_S)
+
+    async def run_tasks(self) -> None:
+        """Like `run`. An older cluster is asked again, because it may be upgraded."""
+        tasks = []
+        for declared in task_declarations(self.tasks):
+            tasks.append(declared)
+            await asyncio.sleep(0)  # a schema may take milliseconds
+        request, logged = TaskDeclarations(tuple(tasks), self.force), set[str]()
+        while request.tasks:
+            try:
+                results = await self._client.declare_tasks(request)
+            except (Unavailable, OutcomeUnknown, Overloaded):
+                await asyncio.sleep(FIRST_RETRY_S)
+                continue
+            except TimeballError as error:
+                is_older = lacks_route(error) or isinstance(error, Conflict)
+                problems = set() if is_older else {f"tasks are not declared: {error}"}
+            else:
+                problems = {
+                    f"task {r.name!r} is {r.status}: {r.detail}" for r in results if r.detail
+                }
+                request = replace(request, force=False)
+            for problem in sorted(problems - logged):
+                log.warning("%s", problem)
+            logged = problems
             await asyncio.sleep(INTERVAL_S)
 
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:

@@ -247,6 +247,7 @@ class Session:
         services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
+        services.append(self.loop.create_task(self._declarer.run_tasks()))
         services.append(self.loop.create_task(self._begin_claims()))
         services.append(self.loop.create_task(self._keeper.watch_cancellations(self._name)))
         services.append(self.loop.create_task(self._checkpoints.run()))

@@ -10,6 +10,7 @@ from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
 from timeball.cluster.api.declarations import queues as declared_queues
+from timeball.cluster.api.declarations import tasks as declared_tasks
 from timeball.cluster.api.durable import checkpoints, continuations, outside, requests, streams
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
@@ -35,6 +36,7 @@ from timeball.cluster.api.endpoints import (
     schedules,
     statistics,
     store,
+    tasks,
     triggers,
     versions,
     workers,
@@ -49,6 +51,8 @@ from timeball.cluster.services.node import Services
 ENDPOINTS: tuple[Endpoint, ...] = (
     *jobs.endpoints,
     *job_updates.endpoints,
+    *tasks.endpoints,
+    *declared_tasks.endpoints,
     *triggers.endpoints,
     *schedules.endpoints,
     *declarations.endpoints,

@@ -46,6 +46,7 @@ PATHS = {
         Parameter("bulk_id", Identifier, "The bulk action's id, from its start.", "path"),
         Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
         Parameter("queue", messages.QueueName, "The queue name.", "path"),
+        Parameter("task", messages.TaskName, "The name of a task.", "path"),
         Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
         Parameter("version", str, "`APP@VERSION`, such as `shop@1.4`."),
         Parameter("name", messages.JobName, "The name of the resource.", "path"),

@@ -39,7 +39,7 @@ from timeball.cluster.state.apply import (
     timetables,
     workers,
 )
-from timeball.cluster.state.apply.declarations import declare_job, declare_queue
+from timeball.cluster.state.apply.declarations import declare_job, declare_queue, declare_task
 from timeball.cluster.state.apply.durable import pins, room
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.retention import trim
@@ -244,6 +244,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Annotate: annotate,
     operations.ContinueExecution: continuations.continue_execution,
     operations.DeclareQueue: declare_queue,
+    operations.DeclareTask: declare_task,
     operations.DeclareLimit: named_limits.declare_limit,
     operations.ConfigureLimit: named_limits.configure_limit,
     operations.HoldLimit: named_limits.hold_limit,

@@ -103,6 +103,7 @@ def sample(endpoint, ids):
         "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
         },
+        "declareTasks": {"tasks": [{"name": "bill", "queue": queue, "fingerprint": "1"}]},
         "declareQueues": {"queues": [{"queue": queue, "app": "shop", "limits": {}}]},
         "declareSchedules": {
             "jobs": [

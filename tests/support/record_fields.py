@@ -18,7 +18,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.declarations import StoreUse
+from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
@@ -29,6 +29,7 @@ from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     DeclareLimit,
     DeclareQueue,
+    DeclareTask,
     DrainVersion,
     HoldLimit,
     InstructWorker,
@@ -181,6 +182,7 @@ def sample_states():
         busy.machine.configured[queue].meter.window.add_leases(window, 0, busy.now_ms, starts)
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
+    busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     return [*machines, driver.machine, busy.machine, durable_state(), limited_state()]
 

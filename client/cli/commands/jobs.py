@@ -130,7 +130,9 @@ def create(
     if name is not None:
         _put(cli, name, schedule, idempotency, definition)
         return
-    cli.run(lambda client: client.create(schedule=schedule, **idempotency, **definition), _created)
+    cli.run(
+        lambda client: client.create(schedule=schedule, **idempotency, **definition), format_created
+    )
 
 
 def _put(
@@ -239,7 +241,7 @@ def rerun(
     job_id = re.sub(r"\A(\d+)-\d+\Z", r"\1", job_id)
     args = dict(read_assignment(change, "--arg") for change in changes) or None
     whole = {} if payload is None else {"payload": read_json(payload, "--payload")}
-    cli.run(lambda client: client.rerun(job_id, args, remove=remove, **whole), _created)
+    cli.run(lambda client: client.rerun(job_id, args, remove=remove, **whole), format_created)
 
 
 @job.command(name="list")
@@ -309,7 +311,8 @@ def _cancel_one(cli: CliContext, job_id: str, force: bool, children: bool) -> No
         )
 
 
-def _created(created: JobCreated) -> str:
+def format_created(created: JobCreated) -> str:
+    """Describe the result of a create."""
     return output.key_values(
         ("job", created.job_id),
         ("status", "merged" if created.merged else created.status),

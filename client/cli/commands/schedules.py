@@ -17,6 +17,7 @@ from timeball.client.cli.execution_views import masked
 from timeball.client.cli.options import flag, option, repeatable
 from timeball.client.cli.options.schedule import describe, details, schedule_options
 from timeball.client.cli.options.types import TIMESTAMP
+from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, PermissionDenied
 from timeball.client.messages import (
     OWNER_TAG,
     DeclarationResult,
@@ -25,9 +26,11 @@ from timeball.client.messages import (
     SchedulePreviewed,
     ScheduleState,
     ScheduleView,
+    TaskDeclarations,
     Time,
 )
 from timeball.client.runners.job_command import Command
+from timeball.client.tasks.declarations import task_declarations
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.worker.hosting.discovery import (
     WorkerStartError,
@@ -159,7 +162,7 @@ def declare(
     dry_run: bool,
     queues: tuple[str, ...] = (),
 ) -> None:
-    """Make the cluster's periodic jobs and limits match what these modules declare, now.
+    """Make the cluster's periodic jobs, limits and tasks match what these modules declare, now.
 
     Workers declare these themselves, but never remove one, and wait before they return to an
     earlier version. This command does both. It also undoes edits and cancellations, but not pauses.
@@ -172,7 +175,18 @@ def declare(
             request = replace(request, force=True, prune=prune, dry_run=dry_run)
             own = (*(request.queues or ()), *queues)
             limits = await send_limits(client)  # first, because a job's cost must fit its limit
-            return await client.declare_schedules(replace(request, queues=own)) + limits
+            results = await client.declare_schedules(replace(request, queues=own))
+            return results + limits + await send_tasks(client)
+
+    async def send_tasks(client: Client) -> list[DeclarationResult]:
+        tasks = tuple(task_declarations(application.tasks))
+        try:
+            results = await client.declare_tasks(TaskDeclarations(tasks, True, prune, dry_run))
+        except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
+            output.warn(f"tasks are left to their workers to declare: {error}")
+            return []
+        shown = (each for each in results if each.status in ("refused", "removed"))
+        return [replace(each, name=f"task {each.name}") for each in shown]
 
     async def send_limits(client: Client) -> list[DeclarationResult]:
         request = queue_declarations(application.tasks, application.modules, only_used=False)

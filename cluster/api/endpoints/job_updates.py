@@ -43,7 +43,7 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
 )
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.parsing.tasks import task_after_update
+from timeball.cluster.api.parsing.tasks import called_task, task_after_update, with_declared_mark
 from timeball.cluster.api.spec import (
     IF_MATCH_HEADER,
     IF_NONE_MATCH_HEADER,
@@ -189,6 +189,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
         payload = with_references(job.payload, decode_value(body.payload, "payload"))
+        payload = with_declared_mark(services.state, job.queue, called_task(payload), payload)
         given["payload"] = pack_at_level(services.state.level, payload, "payload")
         given["task"] = task_after_update(services.state, job, payload)
     if body.retry is not msgspec.UNSET:

@@ -90,13 +90,20 @@ class _PendingBatch:
 class PendingCreate(Deferred):
     """The creation of a single job, waiting for its commit."""
 
-    def __init__(self, call: ApiCall, request_id: str, parsed: ParsedJob, checksum: int) -> None:
+    def __init__(
+        self,
+        call: ApiCall,
+        request_id: str,
+        parsed: ParsedJob,
+        checksum: int,
+        warnings: list[str] | None = None,
+    ) -> None:
         operation = operations.CreateJobs(request_id, [parsed.job], checksum)
         super().__init__(call.services.propose(operation))
         self._call = call
         self._recurs = parsed.recurs
         self._over = parsed.over
-        self._warnings = parsed.warnings
+        self._warnings = warnings + (parsed.warnings or []) if warnings else parsed.warnings
 
     def finish(self) -> HandlerResult:
         result: JobsCreated = self.promise.result()

@@ -27,6 +27,7 @@ from timeball.cluster.api.parsing.tasks import (
     called_task,
     check_task,
     refuse_masked,
+    with_declared_mark,
     with_task,
     without_headers,
     without_mark,
@@ -150,6 +151,7 @@ class JobParser:
             self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
         self._level: Final[int] = services.state.level
+        self._sensitive: Final[dict[str, Any]] = services.state.declarations.tasks.sensitive
         self._key: Final = key
         self._repeatable: Final = bool(request_id)
         self._now_ms: int | None = None
@@ -199,15 +201,18 @@ class JobParser:
         value = decode_value(sent, "payload", prefix)
         called = called_task(value)
         marked = bool(called) and "sensitive" in value
-        if marked:
-            refuse_masked(value, prefix)
+        stored = value
+        if called in self._sensitive:
+            stored = with_declared_mark(self._services.state, queue, called, value)
+        if marked or stored is not value:
+            refuse_masked(stored, prefix)
         source: _Source = (queue, called, retry, all_fields[_FIRST_OPTION:])
         recurs, settings = plan.timetable is not None, self._settings
         if settings is None or recurs or expires_at is not None or not settings.come_from(source):
             settings = self._parse_settings(spec, source, plan, value, prefix)
             self._settings = settings
         policy = settings.policy
-        payload = pack_at_level(self._level, value, "payload", prefix)
+        payload = pack_at_level(self._level, stored, "payload", prefix)
         if self.checksum:
             # The headers of a task's call, such as its trace context, differ between attempts.
             meant = {**value, "headers": None} if called and "headers" in value else value

@@ -53,6 +53,18 @@ def without_mark(call: dict[Any, Any]) -> dict[Any, Any]:
     return {key: value for key, value in call.items() if key != "sensitive"}
 
 
+def with_declared_mark(state: StateMachine, queue: str, called: str, payload: Any) -> Any:
+    """Add the names that a task's code declares as sensitive to a call that does not list them."""
+    by_queue = state.declarations.tasks.sensitive.get(called)
+    if by_queue is None or queue not in by_queue or not payload.get("args"):
+        return payload
+    listed = payload.get("sensitive")
+    names = {one for one in (listed if type(listed) is list else [listed]) if type(one) is str}
+    if names.issuperset(by_queue[queue]):
+        return payload
+    return {**payload, "sensitive": sorted(names.union(by_queue[queue]))}
+
+
 def refuse_masked(call: dict[Any, Any], prefix: str) -> None:
     """Raise InvalidRequest for a task's payload that was copied from a list or an export."""
     names, args = call.get("sensitive"), call.get("args")

@@ -1,4 +1,4 @@
-"""Applies a job or a queue that is declared in code, and records the declaration with it.
+"""Applies a job, a queue or a task that is declared in code, and records the declaration with it.
 
 The leader decides which declaration wins, because that depends on which workers are alive. These
 rules only make sure that the decision was based on the current state.
@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
+from timeball.cluster.state.indexes.registries import task_size
 from timeball.cluster.state.schema.declarations import (
     MAX_DECLARATIONS,
     MAX_SUPERSEDED,
@@ -19,13 +20,21 @@ from timeball.cluster.state.schema.declarations import (
     QueueDeclaration,
 )
 from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
-from timeball.cluster.state.schema.operations import CancelJobs, DeclareJob, DeclareQueue, PutJob
+from timeball.cluster.state.schema.operations import (
+    CancelJobs,
+    DeclareJob,
+    DeclareQueue,
+    DeclareTask,
+    PutJob,
+)
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.settings import ACTIVE, DEFAULT_QUEUE_SETTINGS, LIMITS
 from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
 
 _APPLIED = (ChangeStatus.CREATED, ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
+_TASKS_PART = 8
+"""Declared tasks may take the memory budget divided by this."""
 
 
 def declare_job(store: Store, operation: DeclareJob) -> Changed:
@@ -83,6 +92,36 @@ def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
         return ChangeStatus.FULL
     declared.pop(evicted, None)
     declared[name] = new
+    return ChangeStatus.CHANGED
+
+
+def declare_task(store: Store, operation: DeclareTask) -> ChangeStatus:
+    """Replace or remove a task's declaration, which may move to another queue."""
+    new, tasks = operation.declaration, store.declarations.tasks
+    if not new.is_valid():
+        return ChangeStatus.INVALID
+    named = tasks.named(new.name)
+    before, present = named.get(operation.former_queue), named.get(new.queue)
+    if (REMOVED if present is None else present.fingerprint) == new.fingerprint:
+        return ChangeStatus.UNCHANGED  # another worker was first
+    current = REMOVED if before is None else before.fingerprint
+    if current != operation.expected or present not in (None, before):
+        return ChangeStatus.OTHER_VERSION
+    earlier = () if before is None else (before.fingerprint, *before.superseded)
+    superseded = tuple(each for each in earlier if each != new.fingerprint)
+    new = replace(new, superseded=superseded[:MAX_SUPERSEDED])
+    growth = task_size(new) - (0 if before is None else task_size(before))
+    if before is None and tasks.count >= MAX_DECLARATIONS:
+        return ChangeStatus.FULL
+    has_room = (
+        store.memory.fits(growth) and tasks.size + growth <= store.memory.limit // _TASKS_PART
+    )
+    if new.fingerprint != REMOVED and growth > 0 and not has_room:
+        return ChangeStatus.NO_MEMORY
+    if before is not None:
+        tasks.remove(before)
+    if new.fingerprint != REMOVED:
+        tasks.add(new)
     return ChangeStatus.CHANGED
 
 

@@ -10,7 +10,11 @@ from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction, BulkRequest
-from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
+from timeball.cluster.state.schema.declarations import (
+    Declaration,
+    QueueDeclaration,
+    TaskDeclaration,
+)
 from timeball.cluster.state.schema.outbox import RELEASED_KEPT, RowReceipt
 
 _KEY_BYTES = 600
@@ -117,8 +121,45 @@ def _action_size(request: BulkRequest) -> int:
     return _ACTION_BYTES + sum(map(string_bytes, (request.filter, *request.scope)))
 
 
+class TaskDeclarations:
+    """The declared tasks, by name and queue."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, dict[str, TaskDeclaration]] = {}
+        self.count = self.size = 0
+        self.sensitive: dict[str, dict[str, tuple[str, ...]]] = {}
+        """By name and queue, the sensitive arguments of the tasks that have any."""
+
+    def __iter__(self) -> Iterator[TaskDeclaration]:
+        return iter([one for by_queue in self._by_name.values() for one in by_queue.values()])
+
+    def named(self, name: str) -> dict[str, TaskDeclaration]:
+        """Return the tasks of a name, by queue."""
+        return self._by_name.get(name, {})
+
+    def add(self, task: TaskDeclaration) -> None:
+        """Store a task whose queue has no other of its name."""
+        self._by_name.setdefault(task.name, {})[task.queue] = task
+        if task.sensitive:
+            self.sensitive.setdefault(task.name, {})[task.queue] = task.sensitive
+        self.count, self.size = self.count + 1, self.size + task_size(task)
+
+    def remove(self, task: TaskDeclaration) -> None:
+        """Remove a stored task."""
+        for index in (self._by_name, self.sensitive):
+            if index.get(task.name, {}).pop(task.queue, None) and not index[task.name]:
+                del index[task.name]
+        self.count, self.size = self.count - 1, self.size - task_size(task)
+
+
+def task_size(task: TaskDeclaration) -> int:
+    """Return a declared task's bytes in the memory budget."""
+    texts = (task.name, task.queue, task.app, task.fingerprint, *task.sensitive, *task.superseded)
+    return 2 * _DECLARATION_BYTES + len(task.definition) + sum(map(string_bytes, texts))
+
+
 class Declarations:
-    """What the cluster remembers about the recurring jobs and queues that are declared in code.
+    """What the cluster remembers about the jobs, queues and tasks that are declared in code.
 
     Those of jobs are found by name and by module, and iterated in the order of their changes.
     """
@@ -130,6 +171,7 @@ class Declarations:
         """Their bytes in the memory budget."""
         self.queues: dict[str, QueueDeclaration] = {}
         """Those of queues, by name. The store counts their bytes."""
+        self.tasks = TaskDeclarations()
 
     def __len__(self) -> int:
         return len(self._by_name)

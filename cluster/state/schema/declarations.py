@@ -15,6 +15,7 @@ MAX_SUPERSEDED = 32
 MAX_SUPERSEDED_LIMITS = 8
 MAX_FINGERPRINT_CHARS = 32
 MAX_MODULE_CHARS = 255
+MAX_TASK_BYTES = 64 * 1024
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -58,6 +59,30 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the names of the declared limits that have other values in `actual`."""
         declared = [name for name in LIMITS if getattr(self.limits, name)]
         return tuple(one for one in declared if getattr(self.limits, one) != getattr(actual, one))
+
+
+class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A task as the code in effect declares it. Only the API reads the encoded `definition`."""
+
+    name: str
+    queue: str
+    app: str = ""
+    fingerprint: str = REMOVED
+    definition: bytes = b""
+    sensitive: tuple[str, ...] = ()
+    superseded: tuple[str, ...] = ()
+    """The fingerprints that were in effect before, newest first."""
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        return (
+            0 < len(self.name) <= MAX_MODULE_CHARS
+            and 0 < len(self.queue) <= MAX_QUEUE_CHARS
+            and len(self.app) <= MAX_QUEUE_CHARS
+            and max(len(self.definition), sum(map(len, self.sensitive))) <= MAX_TASK_BYTES
+            and len(self.superseded) <= MAX_SUPERSEDED
+            and max(map(len, (self.fingerprint, *self.superseded))) <= MAX_FINGERPRINT_CHARS
+        )
 
 
 class StoreUse(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -104,3 +104,5 @@ DECLINES: Final = 14  # a worker leaves a job whose arguments do not fit to othe
 PINNED_RUNS: Final = 14  # a run stays on the version of its app that began it
 
 BATCH_JOBS: Final = 14  # several jobs share a call, and its loss uses none of their attempts
+
+DECLARED_TASKS: Final = 14  # their options and the schemas of their arguments

@@ -23,7 +23,7 @@ import msgspec
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
-from timeball.cluster.state.schema.declarations import Declaration, StoreUse
+from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
@@ -1157,6 +1157,16 @@ class DrainVersion(AdminOperation, frozen=True, tag=102):
 
     version: str
     draining: bool
+
+
+class DeclareTask(Operation, frozen=True, tag=150):
+    """Replace a declaration, or without a fingerprint remove it. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.DECLARED_TASKS
+
+    declaration: TaskDeclaration
+    former_queue: str
+    expected: str  # the fingerprint that the leader saw in that queue
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -14,7 +14,12 @@ from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration, StoreUse
+from timeball.cluster.state.schema.declarations import (
+    Declaration,
+    QueueDeclaration,
+    StoreUse,
+    TaskDeclaration,
+)
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.named_limits import AnyLimitRecord
 from timeball.cluster.state.schema.notifications import NotificationRule
@@ -163,6 +168,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.STORE_USES, list[StoreUse]),
         (sections.LIMITS, list[AnyLimitRecord]),
         (sections.DRAINING_VERSIONS, list[str]),
+        (sections.DECLARED_TASKS, list[TaskDeclaration]),
         (sections.END, list[int]),
     )
 }

@@ -165,6 +165,10 @@ class SnapshotLoader(JobLoader):
             if not is_valid_queue_declaration(record):
                 refuse(f"the declaration of queue {record.queue!r} is invalid")
             store.declarations.queues[record.queue] = record
+        elif kind == sections.DECLARED_TASKS:
+            if not record.is_valid() or record.queue in store.declarations.tasks.named(record.name):
+                refuse(f"the declaration of task {record.name!r} is invalid or appears twice")
+            store.declarations.tasks.add(record)
         elif kind == sections.LIMITS:
             load_limit_record(store, record)
         elif kind == sections.SERVED_QUEUES:

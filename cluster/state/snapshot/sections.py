@@ -31,6 +31,7 @@ SERVED_QUEUES = 21
 STORE_USES = 22
 LIMITS = 23
 DRAINING_VERSIONS = 26
+DECLARED_TASKS = 35
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
@@ -50,6 +51,7 @@ LEVELS: Final[dict[int, int]] = {
     STORE_USES: feature_levels.STORE_USES,
     LIMITS: feature_levels.NAMED_LIMITS,
     DRAINING_VERSIONS: feature_levels.PINNED_RUNS,
+    DECLARED_TASKS: feature_levels.DECLARED_TASKS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

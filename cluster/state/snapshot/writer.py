@@ -150,6 +150,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.STORE_USES: list(store.store_uses.values()),
         sections.LIMITS: store.limits.records(),
         sections.DRAINING_VERSIONS: list(store.draining_versions),
+        sections.DECLARED_TASKS: iter(store.declarations.tasks),
     }
 
 

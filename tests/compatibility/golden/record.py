@@ -31,7 +31,7 @@ from timeball.cluster.state.schema import (
     streams,
 )
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.declarations import Declaration, StoreUse
+from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
 from timeball.cluster.state.schema.definitions import (
     At,
     Batch,
@@ -316,6 +316,10 @@ class Recorder:
                 operations.HoldLimit(name, key, delay_ms=rng.choice([0, 700]), shorten=paused),
                 operations.DeleteLimit(name),
             ]
+            task = TaskDeclaration(
+                name, rng.choice("pq"), "app", rng.choice(["", "1", "2"]), b"\x80"
+            )
+            changes.append(operations.DeclareTask(task, rng.choice("pq"), rng.choice(["", "1"])))
             job = operations.NewJob("limited", b"", options=Options(limits=uses()))
             due = [one for _, bucket in self.machine.pending.upto(self.now_ms) for one in bucket]
             wanted = [(x.job.id, x.nominal_ms) for x in due if x.job.queue == "limited"][-12:]

@@ -134,6 +134,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
         "/v1/limits/{name}/hold",  # a repeat finds it held
+        *("/v1/tasks", "/v1/tasks/{task}/jobs"),  # like other declarations, and other creates
         "/v1/versions/move",  # a repeat moves what is left
         "/v1/store/uses",  # a repeat finds them recorded; a reset has a receipt
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them

@@ -21,14 +21,16 @@ GRANTED = {
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|(pause|resume|continue)Execution"
     "|sendRequest|getReply"
+    "|listTasks|enqueueTask"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
+    "declareTasks|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
-    "|listVersions|listLimits|getLimit|listLimitKeys"
+    "|listTasks|listVersions|listLimits|getLimit|listLimitKeys"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -43,7 +45,7 @@ HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
-FILTERED |= {"listVersions", "listLimits", "listNotificationRules"}
+FILTERED |= {"listTasks", "listVersions", "listLimits", "listNotificationRules"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 
@@ -75,6 +77,8 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     action = await nodes.admin("POST", "/v1/bulk", nothing)
     await nodes.admin("GET", f"/v1/bulk/{action['bulk_id']}?wait_ms=1000")
     await nodes.admin("PUT", "/v1/notification-rules/nightly", notification_rule(SECRET))
+    task = {"name": "bill", "queue": SECRET, "fingerprint": "1", "definition": {}}
+    await nodes.admin("POST", "/v1/tasks", {"tasks": [task]})
     await nodes.admin("PATCH", f"/v1/limits/{SECRET}", {"max_concurrency": 1})
     return {
         "bulk_id": action["bulk_id"],
@@ -87,6 +91,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
         "request_id": "claim-1",
         "queue": SECRET,
         "limit": SECRET,
+        "task": "bill",
         "worker": SECRET,
     }
 
@@ -148,7 +153,7 @@ async def test_api_key_for_another_queue_cannot_read_or_change_anything(endpoint
     # Anything else must look exactly like a request for objects that do not exist.
     missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
     missing |= {"execution_id": "999998-1", "dead": "999997-1", "workflow_id": "wf-999996"}
-    missing |= {"bulk_id": "999995"}
+    missing |= {"task": "unheard", "bulk_id": "999995"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))
     expected = other.response.body.decode()

@@ -1,0 +1,68 @@
+"""Client methods that declare and list tasks, and call one whose code the program lacks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, segment
+from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
+from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+
+_DEFINITIONS_PER_REQUEST = 50
+"""This many of the largest size fit in one request."""
+
+
+class TaskCalls(BaseClient):
+    """The methods of `Client` for the tasks that workers have declared."""
+
+    async def tasks(
+        self,
+        *,
+        queue: str | None = None,
+        task: str | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.TaskView]:
+        """Iterate over the declared tasks by name, each with its options and its schema."""
+        query = {"queue": queue, "task": task, "limit": page_size}
+        async for page in self._pages("/v1/tasks", TaskList, query, consistency, min_index):
+            for each in page.tasks:
+                yield each
+
+    async def enqueue_task(
+        self, task: str, args: Any = None, *, request_id: str | None = None, **options: Any
+    ) -> messages.JobCreated:
+        """Create a job of a declared task by its name, with the task's own options.
+
+        `args` is a dict of JSON values. `options` are the other fields of `NewTaskJob`.
+
+        Raises:
+            NotFound: No worker has declared the task.
+            InvalidRequest: The arguments do not fit the task's schema.
+        """
+        body = encode_request(messages.NewTaskJob(args=args, **options))
+        path = f"/v1/tasks/{segment(task)}/jobs"
+        return await self._create(path, messages.JobCreated, body, request_id)
+
+    async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
+        """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
+        tasks = declarations.tasks
+        confirmations = tuple(replace(each, definition=None) for each in tasks)
+        results = await self._declare_tasks(replace(declarations, tasks=confirmations))
+        new = [at for at, result in enumerate(results) if result.status == "undeclared"]
+        for start in range(0, len(new), _DEFINITIONS_PER_REQUEST):
+            places = new[start : start + _DEFINITIONS_PER_REQUEST]
+            part = replace(declarations, tasks=tuple(tasks[at] for at in places), prune=False)
+            for at, result in zip(places, await self._declare_tasks(part), strict=True):
+                results[at] = result
+        return results
+
+    async def _declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
+        body, reply = encode_request(declarations), messages.SchedulesDeclared
+        call = HttpCall("POST", "/v1/tasks", reply, body, repeat=Repeat.ALWAYS_SAFE)
+        return (await self._call(call)).results

@@ -1,0 +1,123 @@
+"""Messages about the tasks that workers declare, and about calling one by its name."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated, Any
+
+from msgspec import UNSET, Meta, UnsetType, field, json
+
+from timeball.client.messages.base import MAX_BATCH, Answer, Instant, Key, QueueName, Request
+from timeball.client.messages.jobs import Idempotency, NewJob
+from timeball.client.messages.limits import MAX_JOB_LIMITS, LimitUse, LimitUses
+from timeball.client.messages.options import MAX_TASK_NAME, Tags, TaskName
+from timeball.client.messages.schedules import After, At
+
+MAX_TASK_BYTES = 64 * 1024
+"""Maximum size of a task's definition, encoded as MessagePack."""
+
+_MAX_PLAIN_BATCH_KEY = 100
+_JobKey = Annotated[str, Meta(max_length=255)]
+
+
+class TaskLimit(LimitUse, frozen=True, omit_defaults=True):
+    """A named limit of a task. `key_from` and `cost_from` name arguments, as in "order.customer".
+
+    The key of a `sensitive` limit is the SHA-256 digest of the argument. If it is `computed`, a
+    function in the task's code derives the key or the cost, so each call must state them.
+    """
+
+    key_from: str = ""
+    cost_from: str = ""
+    sensitive: bool = False
+    computed: bool = False
+
+
+class TaskDefinition(Request, frozen=True, kw_only=True):
+    """What the cluster needs to create a task's jobs as its own code does."""
+
+    description: str = ""
+    schema: dict[str, Any] = field(default_factory=dict)
+    """The JSON Schema (2020-12) of a call's `args`."""
+    options: NewJob = NewJob()
+    """Its `queue`, `payload` and `limits` are not used."""
+    limits: Annotated[tuple[TaskLimit, ...], Meta(max_length=MAX_JOB_LIMITS)] = ()
+    batch_per: tuple[str, ...] = ()
+    """The arguments, such as "item.index", whose values make the key of `options.batch`."""
+    sensitive: Annotated[tuple[str, ...], Meta(max_length=MAX_BATCH)] = ()
+    alias_of: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
+    """The task's present name, if this is an earlier one."""
+    has_hooks: bool = False
+    """Whether its own code runs hooks or middleware when it enqueues. The cluster cannot."""
+    refusal: str = ""
+    """Why only its own code can enqueue it, if that is so."""
+
+
+class DeclaredTask(Request, frozen=True, omit_defaults=True):
+    """A task as one version of the code declares it. A confirmation needs no `definition`."""
+
+    name: TaskName
+    queue: QueueName
+    fingerprint: Annotated[str, Meta(min_length=1, max_length=32)]
+    """Equal for equal declarations, and different otherwise."""
+    app: Annotated[str, Meta(max_length=64)] = ""
+    definition: TaskDefinition | None = None
+
+
+class TaskDeclarations(Request, frozen=True):
+    """The tasks of a program. A worker repeats this request while it runs.
+
+    `force` applies superseded declarations too. `prune` removes the other tasks of the same apps.
+    """
+
+    tasks: Annotated[tuple[DeclaredTask, ...], Meta(max_length=10 * MAX_BATCH)]
+    force: bool = False
+    prune: bool = False
+    dry_run: bool = False
+
+
+class TaskView(Answer, frozen=True):
+    """A declared task."""
+
+    name: str
+    queue: str
+    app: str
+    definition: TaskDefinition
+
+
+class TaskList(Answer, frozen=True):
+    """One page of tasks, by name and queue. `cursor` selects the next page."""
+
+    tasks: list[TaskView]
+    cursor: str | None
+    applied_index: int
+
+
+class NewTaskJob(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """A call of a declared task. `args` is a map of its arguments by name.
+
+    `queue` chooses between tasks of one name. Each of `limits` replaces the task's use of the limit
+    with that name, or adds one. The other fields replace the task's options for this job.
+    """
+
+    args: Any = None
+    queue: QueueName | None = None
+    headers: dict[str, str] = field(default_factory=dict)
+    limits: LimitUses = ()
+    schedule: At | After | UnsetType = UNSET
+    priority: Annotated[int, Meta(ge=0, le=9)] | UnsetType = UNSET
+    idempotency_key: Key | UnsetType = UNSET
+    idempotency: Idempotency | UnsetType = UNSET
+    concurrency_key: _JobKey | UnsetType = UNSET
+    partition_key: _JobKey | UnsetType = UNSET
+    tags: Tags | UnsetType = UNSET
+    expires_at: Instant | UnsetType = UNSET
+
+
+def batch_key(values: list[Any], is_sensitive: bool) -> str:
+    """Return the key of the batches of the jobs with these values. Raises TypeError."""
+    key = values[0] if len(values) == 1 else None
+    if type(key) is not str or key.startswith("[") or not key.isprintable():
+        key = json.encode(values, order="deterministic").decode()
+    is_hashed = is_sensitive or len(key) > _MAX_PLAIN_BATCH_KEY
+    return hashlib.sha256(key.encode()).hexdigest() if is_hashed else key

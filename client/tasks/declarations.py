@@ -1,0 +1,78 @@
+"""Describes tasks to the cluster, so that any program can create their jobs (decision 0033)."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.limits import Limit, as_limits
+from timeball.client.messages import (
+    MAX_TASK_BYTES,
+    MAX_TASK_NAME,
+    DeclaredTask,
+    LimitUse,
+    NewJob,
+    Recurring,
+    TaskDefinition,
+    TaskLimit,
+    clip,
+)
+from timeball.client.tasks.declared_job import digest
+from timeball.client.tasks.definition import Task
+from timeball.client.tasks.queues import validated
+from timeball.client.tasks.schemas import schema_of
+from timeball.client.times import normalized
+from timeball.client.transport.flow import encode_request
+
+_MAX_DESCRIPTION = 2_000
+_MAX_BYTES = MAX_TASK_BYTES - 1_024
+"""Leaves room for `alias_of`."""
+
+
+def task_declarations(tasks: Iterable[Task[..., Any]]) -> Iterator[DeclaredTask]:
+    """Yield a declaration for each name of each task."""
+    for task in tasks:
+        if not task.is_declared:
+            continue
+        definition, app = _definition(task), task.app.name if task.app else ""
+        for name in (task.name, *task.aliases):
+            own = definition if name == task.name else replace(definition, alias_of=task.name)
+            content = msgspec.msgpack.encode((task.queue, app, own), order="sorted")
+            if max(len(name), len(task.name)) <= MAX_TASK_NAME:
+                yield DeclaredTask(name, task.queue, digest(content), app, own)
+
+
+def _definition(task: Task[..., Any]) -> TaskDefinition:
+    """If its options cannot be declared, calls are refused, but its arguments are still masked."""
+    bare = TaskDefinition(
+        description=clip(inspect.cleandoc(task.__doc__ or ""), _MAX_DESCRIPTION),
+        batch_per=task.batch_per,
+        sensitive=task.sensitive,
+        has_hooks=bool(task._hooks.before_enqueue or (task.app and task.app.create_middleware)),
+    )
+    given: dict[str, Any] = {k: v for k, v in task.options.items() if v is not None}
+    if isinstance(given.get("schedule"), Recurring):
+        del given["schedule"]  # `enqueue` runs a periodic task once
+    try:
+        limits = tuple(map(_declared_limit, as_limits(given.pop("limits", None))))
+        options = msgspec.msgpack.decode(encode_request(normalized(NewJob(**given))), type=NewJob)
+        paths = [path for one in limits for path in (one.key_from, one.cost_from)]
+        paths += options.debounce.paths if options.debounce else ()
+        schema = schema_of(task._parameters, {path.partition(".")[0] for path in paths})
+        full = validated(replace(bare, options=options, limits=limits, schema=schema), "options")
+        if len(msgspec.msgpack.encode(full)) <= _MAX_BYTES:
+            return full
+        return replace(bare, refusal=f"its schema has more than {_MAX_BYTES} bytes")
+    except (InvalidRequest, OverflowError, TypeError, ValueError) as error:
+        return replace(bare, refusal=f"its options cannot be declared: {clip(str(error), 500)}")
+
+
+def _declared_limit(limit: Limit | LimitUse) -> TaskLimit:
+    if isinstance(limit, Limit):
+        return limit.for_declaration()
+    return TaskLimit(limit.name, limit.key, limit.cost)

@@ -1,0 +1,125 @@
+"""Endpoints that list the declared tasks, and create a job of one."""
+
+from __future__ import annotations
+
+import heapq
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import (
+    Conflict,
+    DuplicateJob,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    QueueDraining,
+)
+from timeball.client.messages.validation import suggestion
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.encoding.codec import extend_checksum
+from timeball.cluster.api.encoding.payloads import decode_value
+from timeball.cluster.api.endpoints.jobs import PendingCreate
+from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key, parse_request_id
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.task_calls import definition_of, job_of_call
+from timeball.cluster.api.spec import (
+    IDEMPOTENCY_KEY_HEADER,
+    LIMIT_REACHED,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+)
+from timeball.cluster.services.node import all_results
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.declarations import TaskDeclaration
+from timeball.cluster.wire.query import CURSOR, LIMIT, QUEUE, TASK, count_fitting, text_filter
+
+endpoints = Endpoints("tasks")
+
+_CURSOR = text_filter("cursor", 1, messages.MAX_TASK_NAME + 65, CURSOR.description)
+
+
+@endpoints.get(
+    "/v1/tasks",
+    summary="List the tasks that workers have declared",
+    permission=permissions.READ_OR_SUBMIT,
+    parameters=(QUEUE, TASK, LIMIT, _CURSOR),
+    replies={200: Reply(messages.TaskList, "One page of tasks.")},
+)
+async def list_tasks(call: ApiCall) -> messages.TaskList:
+    query = call.query
+    queue, name, count = query.queue(), query.task(), query.number(LIMIT)
+    after_name, _, after_queue = (query.text(_CURSOR) or "").rpartition("/")
+    await call.wait_until_fresh()
+    call.require_access(queue)
+    later = [
+        one
+        for one in call.services.state.declarations.tasks
+        if (one.name, one.queue) > (after_name, after_queue) and call.may_use(one.queue)
+        if queue in (None, one.queue) and name in (None, one.name)
+    ]
+    page = heapq.nsmallest(count, later, key=lambda one: (one.name, one.queue))
+    page = page[: count_fitting([len(one.definition) for one in page])]
+    views = [messages.TaskView(one.name, one.queue, one.app, definition_of(one)) for one in page]
+    cursor = f"{page[-1].name}/{page[-1].queue}" if len(page) < len(later) else None
+    return messages.TaskList(views, cursor, call.services.applied_index)
+
+
+@endpoints.post(
+    "/v1/tasks/{task}/jobs",
+    summary="Create a job of a declared task, with the task's options",
+    permission=permissions.SUBMIT,
+    body=messages.NewTaskJob,
+    parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
+    replies={
+        201: Reply(messages.JobCreated, "The job was created.", ("Location",)),
+        200: Reply(messages.JobCreated, "An earlier job, as for `POST /v1/jobs`.", ("Location",)),
+    },
+    problems=(Conflict, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
+)
+async def enqueue_task(call: ApiCall) -> HandlerResult:
+    services, request = call.services, call.request
+    services.require_capacity()
+    body: messages.NewTaskJob = call.body()
+    body = replace(body, args=decode_value(body.args, "args"))
+    request_id = call.scoped(parse_request_id(request))
+    key = parse_idempotency_key(request, body.idempotency_key or None)
+    call.require_access(body.queue)
+    services.require_level(feature_levels.DECLARED_TASKS, "calling a task by its name")
+    task = await _find(call, request.parameters["task"], body.queue)
+    job, warnings = job_of_call(task, body, key)
+    if call.scope is not None:
+        job = call.scope.confine(job, "", key)
+    parsed = JobParser(call, request_id, key).build(job, "")
+    # Of the request and not of the job, which a deploy may change before a retry.
+    checksum = extend_checksum(1, (task.name, key, replace(body, headers={}))) if request_id else 0
+    pending = PendingCreate(call, request_id, parsed, checksum, warnings)
+    await all_results([pending.promise])
+    return pending.finish()
+
+
+async def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
+    """Raises NotFound, but only from current state."""
+
+    def candidates() -> list[TaskDeclaration]:
+        named = call.services.state.declarations.tasks.named(name).values()
+        return [one for one in named if queue in (None, one.queue) and call.may_use(one.queue)]
+
+    if not candidates():
+        await call.services.confirm_current()
+    if not (found := candidates()):
+        known = {
+            one.name for one in call.services.state.declarations.tasks if call.may_use(one.queue)
+        }
+        name, place = messages.clip(name, 200), f" in queue {queue!r}" if queue else ""
+        raise NotFound.at(
+            "task",
+            f"no task {name!r} is declared{place}{suggestion(name, known - {name})}: start one of"
+            " its workers, or run `timeball schedule declare MODULE`",
+        )
+    if len(found) > 1:
+        queues = ", ".join(sorted(one.queue for one in found))
+        raise InvalidRequest.at("queue", f"required, because these queues have the task: {queues}")
+    return found[0]

@@ -1,0 +1,175 @@
+"""Turns a call of a declared task into the job that the task's own `enqueue` would send."""
+
+from __future__ import annotations
+
+import functools
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest
+from timeball.client.headers import checked_headers
+from timeball.client.limits import Limit
+from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
+from timeball.client.sensitive import Masker
+from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.state.schema.declarations import TaskDeclaration
+
+if TYPE_CHECKING:
+    from jsonschema_rs import Validator
+
+_MAX_ERRORS = 10
+_NOT_OPTIONS = ("args", "queue", "headers", "limits")
+_decode = msgspec.msgpack.Decoder(TaskDefinition).decode
+
+
+def definition_of(task: TaskDeclaration) -> TaskDefinition:
+    """Decode what a worker has declared."""
+    return _decode(task.definition)
+
+
+@functools.lru_cache(maxsize=256)
+def _compiled(packed: bytes) -> tuple[TaskDefinition, Validator]:
+    """Raises ValueError for an invalid schema, or one that refers to another document."""
+    import jsonschema_rs  # a node that serves only Python saves its memory
+
+    definition = _decode(packed)
+    # With a mask, no error repeats a value, which may be sensitive.
+    return definition, jsonschema_rs.validator_for(
+        definition.schema, validate_formats=True, mask="the value", offline=True
+    )
+
+
+def job_of_call(
+    task: TaskDeclaration, body: messages.NewTaskJob, key: str
+) -> tuple[messages.NewJob, list[str]]:
+    """Return the job, with the idempotency `key` if any, and warnings for the caller.
+
+    Raises InvalidRequest or TooLarge for the call, and Conflict for the declaration.
+    """
+    try:
+        definition, validator = _compiled(task.definition)
+    except ValueError as error:
+        raise _uncallable(task, f"its schema is invalid: {_summary(error)}") from None
+    if definition.refusal:
+        raise _uncallable(task, definition.refusal)
+    args = _checked_arguments(body.args, validator)
+    defaults = {}
+    for name, schema in definition.schema.get("properties", {}).items():
+        if isinstance(schema, dict) and "default" in schema:
+            defaults[name] = schema["default"]
+        if isinstance(args.get(name), str) and _is_uuid(schema):
+            args[name] = args[name].lower()  # so that limits and debouncing see equal values
+    options = definition.options
+    for path in options.debounce.paths if options.debounce else ():
+        if (name := path.partition(".")[0]) in defaults:
+            args.setdefault(name, defaults[name])
+    if options.batch is not None and definition.batch_per:
+        values = [_value_at(args, path) for path in definition.batch_per]
+        batch = replace(options.batch, key=messages.batch_key(values, bool(task.sensitive)))
+        options = replace(options, batch=batch)
+    try:
+        headers = checked_headers(body.headers, task.name)
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest.at("headers", str(error)) from None
+    name, sensitive = definition.alias_of or task.name, list(task.sensitive) if args else []
+    call = {"task": name, "args": args, "headers": headers, "sensitive": sensitive}
+    given = asdict(body).items()
+    job = replace(
+        options,
+        queue=task.queue,
+        payload={field: value for field, value in call.items() if value},
+        limits=_uses(definition, body.limits, defaults | args),
+        **{k: v for k, v in given if v is not msgspec.UNSET and k not in _NOT_OPTIONS},
+    )
+    if headers and (key or job.idempotency_key):
+        rule = job.idempotency or messages.Idempotency()
+        if rule.ignore_headers is msgspec.UNSET:
+            job = replace(job, idempotency=replace(rule, ignore_headers=True))
+    skipped = f"the `before_enqueue` hooks and create middleware of task {name!r} did not run"
+    return job, [skipped] if definition.has_hooks else []
+
+
+def _checked_arguments(given: Any, validator: Validator) -> dict[str, Any]:
+    """An argument in the object store is checked only by the worker."""
+    args = {} if given is None else given
+    if not isinstance(args, dict):
+        raise InvalidRequest.at("args", 'expected the arguments by name, such as {"order": 1042}')
+    pack_value(args, "args")
+    plain = msgspec.to_builtins(args)
+    errors = (
+        messages.FieldError(".".join(map(str, ("args", *error.instance_path))), _summary(error))
+        for error in validator.iter_errors(plain)
+        if not (error.instance_path and is_reference(args[error.instance_path[0]]))
+    )
+    if found := list(islice(errors, _MAX_ERRORS)):
+        detail = "; ".join(f"{one.field}: {one.detail}" for one in found)
+        raise InvalidRequest(detail, errors=found)
+    return dict(args)
+
+
+def _value_at(value: Any, path: str) -> Any:
+    for name in path.split("."):
+        if not isinstance(value, dict) or name not in value:
+            raise InvalidRequest.at(f"args.{path}", "required, because batches are per its value")
+        value = value[name]
+    return value
+
+
+def _is_uuid(schema: Any) -> bool:
+    members = schema.get("anyOf", [schema]) if isinstance(schema, dict) else []
+    uuid = {"type": "string", "format": "uuid"}.items()
+    present = [one for one in members if one != {"type": "null"}]
+    return bool(present) and all(type(one) is dict and uuid <= one.items() for one in present)
+
+
+def _uses(
+    definition: TaskDefinition, stated: tuple[LimitUse, ...], arguments: dict[str, Any]
+) -> tuple[LimitUse, ...]:
+    hidden = {limit.name for limit in definition.limits if limit.sensitive}
+    uses = [
+        replace(use, key=Limit(use.name, sensitive=use.name in hidden).key(use.key).use().key)
+        for use in stated
+    ]
+    masker = Masker(definition.sensitive, arguments)
+    replaced = {use.name for use in stated}
+    uses += [_use(limit, arguments) for limit in definition.limits if limit.name not in replaced]
+    for use in uses:
+        if use.name not in hidden and masker.mask(use.key) != use.key:
+            detail = f"the key of limit {use.name!r} would show a sensitive argument"
+            raise InvalidRequest.at("limits", detail)
+    if len(uses) > messages.MAX_JOB_LIMITS:
+        raise InvalidRequest.at("limits", f"a job has at most {messages.MAX_JOB_LIMITS} limits")
+    return tuple(uses)
+
+
+def _use(declared: TaskLimit, arguments: dict[str, Any]) -> LimitUse:
+    remedy = f'pass "limits": [{{"name": "{declared.name}", "key": …, "cost": …}}]'
+    if declared.computed:
+        detail = f"the task's code computes the key or the cost of limit {declared.name!r}"
+        raise InvalidRequest.at("limits", f"{detail}, which the cluster cannot; {remedy}")
+    limit = Limit(declared.name, sensitive=declared.sensitive)
+    limit = limit.cost(declared.cost_from or declared.cost)
+    try:
+        use = (limit.per(declared.key_from) if declared.key_from else limit).use(_keys(arguments))
+    except (TypeError, OverflowError) as error:
+        raise InvalidRequest.at("args", f"{error}; or {remedy}") from None
+    return use if declared.key_from else replace(use, key=declared.key)
+
+
+def _keys(value: Any) -> Any:
+    """A tuple, which can be a key, arrives as a list."""
+    if isinstance(value, dict):
+        return {name: _keys(inner) for name, inner in value.items()}
+    return tuple(value) if isinstance(value, list) else value
+
+
+def _summary(error: Exception) -> str:
+    return clip(str(getattr(error, "message", error)), 300)
+
+
+def _uncallable(task: TaskDeclaration, reason: str) -> Conflict:
+    return Conflict(f"only its own code can enqueue task {task.name!r}, because {reason}")
