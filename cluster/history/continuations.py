@@ -167,9 +167,9 @@ def _origin(
     value = {"from": _id_of(ended)}
     earlier = table.checkpoints.get(CONTINUED_CHECKPOINT) if table.generation == 0 else None
     if keeps_keys:
-        inherited = None if earlier is None else msgspec.msgpack.decode(earlier.value)
-        is_inherited = isinstance(inherited, dict) and "keys" in inherited
-        value["keys"] = inherited["keys"] if is_inherited else f"{value['from']}/{table.generation}"
+        value["keys"] = f"{value['from']}/{table.generation}"
+        if earlier and isinstance(inherited := msgspec.msgpack.decode(earlier.value), dict):
+            value["keys"] = inherited.get("keys", value["keys"])
     head = CONTINUED_CHECKPOINT, CheckpointKind.VALUE, CheckpointStatus.DONE
     now_ms = call.services.state.log_time_ms
     return Checkpoint(*head, now_ms, now_ms, msgspec.msgpack.encode(value))

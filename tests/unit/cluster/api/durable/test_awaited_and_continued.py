@@ -8,7 +8,7 @@ import pytest
 from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
-from timeball.client import NewJob, NotFound, Overloaded, PermissionDenied, Retry
+from timeball.client import Conflict, NewJob, NotFound, Overloaded, PermissionDenied, Retry
 from timeball.cluster.state.machine import StateMachine
 
 ONCE = {"retry": Retry(1)}
@@ -165,3 +165,14 @@ async def test_a_continuation_is_new_work_for_a_full_queue(history_nodes):
     await client.update_queue("mail", max_bytes=500_000)
     await client.continue_execution(run.id, request_id="r")
     check_sizes(await state_of(nodes))
+
+
+@virtual
+async def test_a_cluster_below_level_14_refuses_waits_and_continuations(history_nodes):
+    nodes = history_nodes()
+    nodes.levels["a"] = 13
+    client = await nodes.ready()
+    (ended,), run = await nodes.run(), await Run.start(client)
+    assert "feature level 14" in (await run.write("a", "call", awaited_id=ended)).problem.detail
+    with pytest.raises(Conflict, match="feature level 14"):
+        await client.continue_execution(ended)
