@@ -1,7 +1,8 @@
 """`run.wait_for`, with a real node and worker in virtual time."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -9,9 +10,11 @@ import pytest
 
 from timeball.client import (
     After,
+    App,
     BlockTimeout,
     JobFailed,
     NonRetryable,
+    Outbox,
     TaskFailed,
     Worker,
     current_execution,
@@ -174,3 +177,24 @@ async def test_a_task_that_blocks_on_its_own_queue_is_warned(queue, is_warned):
     async with working(blocking) as client:
         await (job := await blocking.submit(client)).result()
         assert ("run.wait_for" in " ".join((await client.execution(job.id)).warnings)) is is_warned
+
+
+def test_the_handle_of_an_outbox_row_can_be_awaited(tmp_path):
+    app = App("rows", outbox=Outbox(path := str(tmp_path / "app.db")))
+    Outbox(path).create_tables()
+
+    @app.task
+    def count() -> Report:
+        return Report(8)
+
+    def enqueue():
+        with closing(sqlite3.connect(path)) as connection, connection:
+            return count.using(connection).enqueue()
+
+    @app.task
+    def waiting() -> int:
+        run = current_execution().sync
+        return run.wait_for("count", run.checkpoint("enqueue", enqueue)).pages
+
+    with ImmediateCluster([app]):
+        assert waiting.enqueue().result() == 8

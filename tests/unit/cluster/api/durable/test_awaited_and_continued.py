@@ -6,9 +6,10 @@ import random
 import pytest
 
 from support.archive.durable_runs import Run
+from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
 from support.sim.checks.sizes import check_sizes
-from timeball.client import Conflict, NewJob, NotFound, Overloaded, PermissionDenied, Retry
+from timeball.client import NewJob, NotFound, Overloaded, PermissionDenied, Retry
 from timeball.cluster.state.machine import StateMachine
 
 ONCE = {"retry": Retry(1)}
@@ -168,11 +169,15 @@ async def test_a_continuation_is_new_work_for_a_full_queue(history_nodes):
 
 
 @virtual
-async def test_a_cluster_below_level_14_refuses_waits_and_continuations(history_nodes):
-    nodes = history_nodes()
+async def test_a_cluster_below_level_14_refuses_waits_and_continuations():
+    nodes = AuthNodes()
     nodes.levels["a"] = 13
-    client = await nodes.ready()
-    (ended,), run = await nodes.run(), await Run.start(client)
-    assert "feature level 14" in (await run.write("a", "call", awaited_id=ended)).problem.detail
-    with pytest.raises(Conflict, match="feature level 14"):
-        await client.continue_execution(ended)
+    await nodes.start()
+    given = (await nodes.admin("POST", "/v1/jobs", {}))["execution_id"]
+    wait = {"execution_id": given, "token": 1, "name": "a", "kind": "call", "awaited_id": given}
+    (result,) = (await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [wait]}))[
+        "results"
+    ]
+    assert "feature level 14" in result["problem"]["detail"]
+    reply = await nodes.ask(ADMIN, "POST", f"/v1/executions/{given}/continue", {})
+    assert (reply.status, "feature level 14" in reply.body["detail"]) == (409, True)
