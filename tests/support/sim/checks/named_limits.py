@@ -76,6 +76,8 @@ class NamedLimitsChecker:
         self._leases: dict[int, _Grant] = {}
         self._acquired: dict[tuple[int, int], dict[str, _Grant]] = {}
         """By execution and checkpoint."""
+        self._paid: dict[tuple[int, str], dict[LimitKey, _Charge]] = {}
+        """The charges of all acquisitions, by token and checkpoint."""
         self._unspent: Counter[int] = Counter()
         """By token, the acquisitions whose steps have not run yet."""
         self._runs: Counter[tuple[str, str]] = Counter()
@@ -239,7 +241,10 @@ class NamedLimitsChecker:
             if (paid := stored.acquisition) is None or stored.status is not CheckpointStatus.DONE:
                 continue
             grant = before.get(name)
-            if grant is None or grant.token != paid.token:
+            if grant is None and paid.token != execution.token:  # a copy from the job it continues
+                charges = self._paid[paid.token, name]
+                grant = _Grant(paid.token, set(paid.places), charges, False, paid.settled)
+            elif grant is None or grant.token != paid.token:
                 grant = self._acquire(execution, stored, is_repeat=grant is not None)
                 for key in grant.charges:
                     granted[key].append((True, key not in places and not execution.is_idle))
@@ -267,7 +272,7 @@ class NamedLimitsChecker:
         steps = {f"$renewal-{digest_of(step + QUOTA)}" for step in execution.table.checkpoints}
         if name in steps or (is_repeat and not is_renewal):
             self._violated(f"limit_twice: job {execution.job.id} pays for {name!r} again")
-        charges = self._charge(paid.uses, True)
+        charges = self._paid[paid.token, name] = self._charge(paid.uses, True)
         places = {key for key in charges if self._allowance(key).max_concurrency}
         return _Grant(paid.token, places & {*paid.places}, charges, with_lease)
 
