@@ -35,7 +35,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         if plan.timetable is not None:
             raise InvalidRequest.at(f"{prefix}expires_at", _ONE_RUN)
         expires_ms = _parse_expiry(expires_at, plan.first_ms, prefix)
-    after_ms = spec.expires_after_ms or 0
+    after_ms, batch = spec.expires_after_ms or 0, spec.batch
     _check_jitter(plan.timetable, after_ms, prefix)
     return definitions.Options(
         spec.concurrency_key,
@@ -46,7 +46,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
         cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
         hold_key=spec.hold_key,
         pin=spec.pin,
-        batch=spec.batch and definitions.Batch(*msgspec.structs.astuple(spec.batch)),
+        batch=None if batch is None else definitions.Batch(batch.size, batch.wait_ms, batch.key),
         deadline_ms=spec.deadline_ms or 0,
     )
 
