@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Literal
 
+import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import MAX_BATCH, Answer, Duration, QueueName, Request
@@ -161,9 +162,9 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """The declared limits that an operator has changed."""
     waiting_for_limits: int = 0
     """How many due executions wait for named limits."""
-    declined: dict[str, int] = {}
+    declined: dict[str, int] = msgspec.field(default_factory=dict)
     """Executions whose arguments no current worker understands, by what does not fit."""
-    draining_versions: list[str] = []
+    draining_versions: list[str] = msgspec.field(default_factory=list)
     """The versions of its workers that get only their pinned runs."""
 
 

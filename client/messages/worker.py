@@ -431,7 +431,7 @@ class WorkerView(Answer, frozen=True, kw_only=True):
     instruction: Instruction | None
     stuck: int = 0
     """How many of its executions have exceeded their timeout and are still running."""
-    app_versions: list[str] = []
+    app_versions: list[str] = msgspec.field(default_factory=list)
     """The versions of its apps, as `APP@VERSION`."""
 
 
