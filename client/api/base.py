@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
+from timeball.client import messages
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
@@ -226,6 +227,12 @@ class BaseClient:
 
     async def _get(self, path: str, response_type: type[T], **query: Time | None) -> T:
         return await self._call(read_call(path, response_type, query))
+
+    async def _get_job(
+        self, path: str, show_sensitive: bool, **query: Time | None
+    ) -> messages.JobView:
+        call = read_call(path, messages.JobView, query)
+        return await self._call(call._replace(prefer="" if show_sensitive else "sensitive=masked"))
 
     async def _create(
         self, path: str, response_type: type[T], body: bytes | None, request_id: str | None

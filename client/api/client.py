@@ -11,6 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.api_keys import ApiKeyCalls
+from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
 from timeball.client.api.base import Environment, Transport, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher
@@ -58,6 +59,7 @@ _ONE_TIME = (type(None), At, After)
 
 class Client(
     ApiKeyCalls,
+    AuditCalls,
     BackupCalls,
     BulkCalls,
     ClusterCalls,

@@ -131,7 +131,7 @@ class ExecutionCalls(StoreCalls):
 
     async def _find_only_execution(self, job_id: str) -> str:
         """Return a one-time job's execution, which a server before 0.12.0 does not name itself."""
-        job = await self._get(f"/v1/jobs/{job_id}", messages.JobView, consistency="strong")
+        job = await self._get_job(f"/v1/jobs/{job_id}", show_sensitive=False, consistency="strong")
         if job.timetable is not None:
             raise NotFound(
                 f"job {job_id} recurs: pass the id of one of its executions", job_id=job_id

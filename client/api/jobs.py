@@ -20,11 +20,20 @@ class JobCalls(ExecutionCalls):
     """The methods of `Client` for existing jobs, and for the relays of an outbox."""
 
     async def job(
-        self, job_id: str, *, consistency: Consistency = "applied", min_index: int = 0
+        self,
+        job_id: str,
+        *,
+        show_sensitive: bool = True,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
     ) -> messages.JobView:
-        """Return the job with this id. Raises `NotFound`."""
+        """Return the job with this id. Raises `NotFound`.
+
+        The audit log records who reads sensitive arguments, unless `show_sensitive=False` has
+        the node mask them.
+        """
         fresh = self._freshness(consistency, min_index)
-        return await self._get(f"/v1/jobs/{job_segment(job_id)}", messages.JobView, **fresh)
+        return await self._get_job(f"/v1/jobs/{job_segment(job_id)}", show_sensitive, **fresh)
 
     async def jobs(
         self,

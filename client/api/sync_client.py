@@ -176,6 +176,7 @@ class SyncClient:
 
     queue = blocking(Client.queue)
     create_api_key = blocking(Client.create_api_key)
+    audit_log = iterating(Client.audit_log)
     api_keys = iterating(Client.api_keys)
     identity = blocking(Client.identity)
     revoke_api_key = blocking(Client.revoke_api_key)

@@ -135,11 +135,16 @@ class TimetableCalls(JobCalls):
         return await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
 
     async def job_by_name(
-        self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
+        self,
+        name: str,
+        *,
+        show_sensitive: bool = True,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
     ) -> messages.JobView:
-        """Return the recurring job with this name. Raises `NotFound`."""
+        """Return the recurring job with this name, as `job` does. Raises `NotFound`."""
         fresh = self._freshness(consistency, min_index)
-        return await self._get(f"/v1/jobs/by-name/{segment(name)}", messages.JobView, **fresh)
+        return await self._get_job(f"/v1/jobs/by-name/{segment(name)}", show_sensitive, **fresh)
 
     async def pause_job(self, job_id: str, *, reason: str = "") -> messages.JobChanged:
         """Stop creating occurrences of a recurring job until it is resumed.

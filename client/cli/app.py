@@ -17,6 +17,7 @@ COMMANDS = "timeball.commands"
 _INSTALL_HINT = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
 _BUILT_IN = {
     "apikey": "commands.api_keys",
+    "audit": "commands.audit",
     "bulk": "commands.bulk",
     "cluster": "commands.cluster",
     "dead": "commands.dead_letters",

@@ -50,10 +50,12 @@ def _masked_call(payload: Any) -> Any:
     return masked_payload(payload) if is_call(payload) else payload
 
 
-async def payload_of(client: Client, execution: ExecutionView, **read_options: Any) -> Any:
+async def payload_of(
+    client: Client, execution: ExecutionView, show_sensitive: bool, **read_options: Any
+) -> Any:
     """Return an execution's payload; None if its job is no longer retained."""
     try:
-        job = await client.job(execution.job_id, **read_options)
+        job = await client.job(execution.job_id, show_sensitive=show_sensitive, **read_options)
     except NotFound:
         return None
     if job.version > 1:  # the execution may have run with an earlier payload

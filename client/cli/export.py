@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import csv
 import io
+import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import BinaryIO
 
+import click
 import msgspec
 
 from timeball.client.cli.execution_views import attempts_begun
@@ -24,20 +28,20 @@ _VALUE = r"\s*(?:[$(.]*\d[\d\s.,:/%)eE+-]*|true|false)\s*\Z"
 _NOT_READ_AS_TEXT = re.compile(f"{_FORMULA}|{_VALUE}", re.IGNORECASE)
 
 
-def json_line(execution: FoundExecution) -> bytes:
-    """Render an execution as one line of JSON, with every field unchanged."""
-    return msgspec.json.encode(execution) + b"\n"
+def json_line(record: msgspec.Struct) -> bytes:
+    """Render a record as one line of JSON, with every field unchanged."""
+    return msgspec.json.encode(record) + b"\n"
 
 
 def csv_header() -> bytes:
     """Render the first line of a CSV export."""
-    return _csv_line(CSV_COLUMNS)
+    return csv_line(CSV_COLUMNS)
 
 
 def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
     """Render an execution and its last attempt. A terminal gets control characters escaped."""
     texts = [as_text(printable(text) if for_terminal else text) for text in _texts(execution)]
-    return _csv_line([*_generated(execution), *texts])
+    return csv_line([*_generated(execution), *texts])
 
 
 def cells(execution: FoundExecution) -> list[str | int]:
@@ -81,7 +85,20 @@ def as_text(cell: str) -> str:
     return f"'{cell}" if _NOT_READ_AS_TEXT.match(cell) else cell
 
 
-def _csv_line(cells: Iterable[object]) -> bytes:
+def csv_line(cells: Iterable[object]) -> bytes:
+    """Render one line of CSV."""
     line = io.StringIO()
     csv.writer(line, quoting=csv.QUOTE_NONNUMERIC).writerow(cells)
     return line.getvalue().encode()
+
+
+@contextmanager
+def writing_to(stream: BinaryIO) -> Iterator[None]:
+    """Report a failure to write an export, unless its reader has merely stopped reading."""
+    try:
+        yield
+    except OSError as error:
+        # Python flushes standard output at exit, which would fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+        if not isinstance(error, BrokenPipeError):
+            raise click.ClickException(f"the export is incomplete: {error.strerror}") from error

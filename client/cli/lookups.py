@@ -38,7 +38,9 @@ def select_job(cli: CliContext, job_id: str | None, job_name: str | None, **para
     """Return the id of the job that JOB_ID or --name selects. `parameters` are the command's."""
     if job_name is not None and job_id is None:
         read_options = _lookup_consistency(parameters)
-        return cli.call(lambda client: client.job_by_name(job_name, **read_options)).job_id
+        return cli.call(
+            lambda client: client.job_by_name(job_name, show_sensitive=False, **read_options)
+        ).job_id
     if job_name is not None or job_id is None:
         raise click.UsageError("specify exactly one of JOB_ID and --name")
     return job_id

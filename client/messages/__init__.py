@@ -7,6 +7,7 @@ token is an integer below 2**53 that only increases.
 """
 
 from timeball.client.messages.api_keys import *
+from timeball.client.messages.audit import *
 from timeball.client.messages.backup import *
 from timeball.client.messages.base import *
 from timeball.client.messages.bulk import *

@@ -7,6 +7,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
+from msgspec.structs import replace
+
+from timeball.cluster.api.auditing import Auditor, AuditRule
 from timeball.cluster.api.auth.permissions import Permission, Principal
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
@@ -15,10 +18,12 @@ from timeball.cluster.api.errors import no_such_job
 from timeball.cluster.api.handler import Answer, Deferred
 from timeball.cluster.http.buffers import ByteSemaphore
 from timeball.cluster.http.messages import Request
+from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.operations import AnyOperation, Idempotent
 from timeball.cluster.wire.ids import job_id_in
 from timeball.cluster.wire.query import QueryString, parse_query
 
@@ -37,7 +42,7 @@ class ApiCall(ScopedCall):
         request: Request,
         query: QueryString,
         decoder: BodyDecoder | None,
-        action: str = "",
+        audit: AuditRule | None = None,
     ) -> None:
         principal = cast("Principal | None", request.principal)
         super().__init__(services, None if principal is None else principal.scope)
@@ -47,8 +52,20 @@ class ApiCall(ScopedCall):
         self.query: Final = query
         """The query parameters that were given, all of them declared. Read-only."""
         self._decoder: Final = decoder
-        self.action: Final = action
-        """The endpoint's id if the request is an admin action; see `writes`."""
+        self.auditor = None if audit is None else Auditor(audit, services, request)
+        """None if the endpoint is not audited."""
+
+    def audited(self, operation: AnyOperation, emits_event: bool = False) -> AnyOperation:
+        """Return an operation with its audit entry, if the request gets one."""
+        if self.auditor is None:
+            return operation
+        if isinstance(operation, Idempotent):  # outermost, so that a repeat adds no entry
+            return replace(operation, operation=self.audited(operation.operation))
+        return self.auditor.wrap(operation, emits_event=emits_event) or operation
+
+    def propose(self, operation: AnyOperation) -> Promise[Any]:
+        """Propose an operation within the caller's queues, together with its audit entry."""
+        return super().propose(self.audited(operation))
 
     @property
     def key_name(self) -> str:
@@ -134,7 +151,7 @@ class BoundHandler:
         handler: EndpointHandler,
         query_names: frozenset[str] | None,
         decoder: BodyDecoder | None,
-        action: str = "",
+        audit: AuditRule | None = None,
         keeps_body: bool = True,
     ) -> None:
         """`query_names` are the accepted query parameters; None ignores the query string."""
@@ -143,7 +160,7 @@ class BoundHandler:
         self._query_names: Final = query_names
         self._bodies: Final = ByteSemaphore(DECODED_BODY_BYTES) if keeps_body else None
         self._paged: Final = query_names is not None and "cursor" in query_names
-        self._action: Final = action
+        self._audit: Final = audit
         self._decoder: Final = decoder
 
     def handle(self, request: Request) -> Deferred | Awaitable[Answer]:
@@ -151,7 +168,7 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        call = ApiCall(self._services, request, query, self._decoder, self._action)
+        call = ApiCall(self._services, request, query, self._decoder, self._audit)
         begun = self._handler(call)
         if isinstance(begun, Deferred):
             return begun

@@ -140,6 +140,11 @@ def prefers_minimal(request: Request) -> bool:
     return prefer is not None and _preferred(prefer, "return") == "minimal"
 
 
+def prefers_masking(request: Request) -> bool:
+    """Return whether the client of a single job does without its sensitive arguments."""
+    return _preferred(request.headers.get("prefer", ""), "sensitive") == "masked"
+
+
 def prefers_deferring(request: Request) -> bool:
     """Return whether the client of a replay by filter replays the debounced letters itself."""
     return _preferred(request.headers.get("prefer", ""), "debounced") == "deferred"

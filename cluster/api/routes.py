@@ -16,6 +16,7 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
     attention,
+    audit,
     backup,
     bulk,
     claims,
@@ -78,6 +79,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *events.endpoints,
     *notifications.endpoints,
     *api_keys.endpoints,
+    *audit.endpoints,
     *cluster.endpoints,
     *members.endpoints,
     *attention.endpoints,
@@ -95,14 +97,15 @@ def all_routes(services: Services) -> list[Route]:
 
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
-    action = endpoint.id if endpoint.is_admin_action else ""
     keeps_body = endpoint.handler is not jobs.create_jobs  # which has turns, and sheds load
     query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
     names, body = None if endpoint.ignores_query else query, endpoint.body
     decoder = (
         None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
     )
-    bound = BoundHandler(services, endpoint.handler, names, decoder, action, keeps_body)
+    bound = BoundHandler(
+        services, endpoint.handler, names, decoder, endpoint.audit_rule, keeps_body
+    )
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)

@@ -16,7 +16,8 @@ from msgspec import Meta
 
 from timeball.client import errors, messages
 from timeball.client.errors import TimeballError
-from timeball.cluster.api.auth.permissions import PUBLIC, Permission
+from timeball.cluster.api.auditing import AuditRule
+from timeball.cluster.api.auth.permissions import ADMIN_CLUSTER, PUBLIC, WORK, Permission
 from timeball.cluster.api.call import EndpointHandler
 from timeball.cluster.api.consistency import CONSISTENCY
 from timeball.cluster.wire.query import Identifier, Parameter
@@ -137,6 +138,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """If false, a missing body is decoded as `body()`."""
     idempotent: bool = False
     """Whether the handler proposes through `writes.Write`."""
+    audit: Literal["default", "always", "operators", "never"] = "default"
+    """Whose requests the audit log records. By default everyone's, if it is a `write` that is not
+    for workers alone. `operators` are people, and API keys with the role operate or admin."""
     prefers_leader: bool = False
     """For a read: followers forward it while there is a leader, which knows more."""
     long_poll: bool = False
@@ -153,6 +157,20 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     def is_admin_action(self) -> bool:
         """Whether it changes something that only the admin role may change."""
         return self.method != "GET" and self.permission.roles == ("admin",)
+
+    @property
+    def audit_rule(self) -> AuditRule | None:
+        """How its requests are audited; None if they are not."""
+        by_default = self.kind == "write" and self.permission is not WORK
+        if self.audit == "never" or (self.audit == "default" and not by_default):
+            return None
+        return AuditRule(
+            self.id,
+            operators_only=self.audit == "operators",
+            admins_only=self.permission is ADMIN_CLUSTER,
+            emits_event=self.is_admin_action or self.audit == "operators",
+            has_body=self.body is not None,
+        )
 
     def all_parameters(self) -> list[Parameter]:
         """Return the declared parameters and those implied by the path and kind."""

@@ -1,22 +1,29 @@
-"""Administrative writes: each takes effect at most once per request id, by means of receipts, and
-is recorded in the event stream with the name of the API key that requested it.
+"""Administrative writes: each takes effect at most once per request id, by means of receipts.
 
 Below feature level 2, and without a request id, each attempt is a request of its own. A response
 carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
-
-An admin action is a request that needs the admin role and is not a GET (see `ApiCall.action`).
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
+from http import HTTPStatus
 from typing import Generic, TypeVar
 
 import msgspec
 
-from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound, PreconditionFailed
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    PreconditionFailed,
+    TimeballError,
+    Unavailable,
+)
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import (
     APPLIED_INDEX,
@@ -35,15 +42,15 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import (
     AdminOperation,
     Audited,
-    CreateApiKey,
     Idempotent,
-    RevokeApiKey,
 )
 from timeball.cluster.state.schema.results import Recorded
 
 T = TypeVar("T")
 _FINAL_ERRORS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
 """Errors that are a request's outcome. After any other error the client retries."""
+_JSON = "application/json"
+_RECORD_TIMEOUT_S = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +96,6 @@ class Write(Generic[T]):
 
     async def propose(self, operation: AdminOperation) -> T:
         """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
-        operation = audited(self._call, operation)
         if not self._request_id:
             result: T = await self._call.propose(operation)
             return result
@@ -139,34 +145,43 @@ def _fingerprint(request: Request) -> bytes:
     return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()
 
 
-def audited(call: ApiCall, operation: AdminOperation) -> AdminOperation:
-    """Wrap the operation of an admin action, so that applying it emits the event.
+async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -> None:
+    """On the leader, record an action that has no log operation of its own, after it succeeded.
 
-    A cluster that requires no keys records only changes to keys.
+    With `once`, a repeat of the request with the same id adds no entry.
     """
-    of_keys = isinstance(operation, CreateApiKey | RevokeApiKey)
-    is_audited = call.action and (call.key_name or of_keys)
-    if not is_audited or call.services.state.level < feature_levels.ADMIN_EVENTS:
-        return operation
-    parameters = call.request.parameters
-    target = next(iter(parameters.values()), "")
-    if isinstance(operation, CreateApiKey):
-        target = operation.key.name
-    return Audited(call.key_name, call.action, target, parameters.get("queue", ""), operation)
-
-
-async def record_action(call: ApiCall, target: str = "", action: str = "") -> None:
-    """Record an admin action that has no log operation of its own, after it has succeeded.
-
-    Only a leader can emit the event, so every node also writes the action to its process log.
-    `action` names a request that other roles may make too.
-    """
-    services, action = call.services, action or call.action
-    if not call.key_name:
+    services, request = call.services, call.request
+    assert call.auditor is not None, "the endpoint is not audited"
+    audited = call.auditor.wrap(None, target)
+    if not isinstance(audited, Audited):
         return
-    _log.info("API key %r requested %s on node %s", call.key_name, action, services.me.name)
-    if services.serving() and services.state.level >= feature_levels.ADMIN_EVENTS:
-        try:
-            await services.propose(Audited(call.key_name, action, target))
-        except ConsensusError as error:
-            _log.warning("could not record %s in the event stream: %r", action, error)
+    if once and (request_id := call.scoped(_request_id(services, request))):
+        receipt = await services.propose(Idempotent(request_id, _fingerprint(request), audited))
+        if receipt.fingerprint == _fingerprint(request):  # else another request has used the id
+            return
+    await services.propose(audited)
+
+
+async def record_on_any_node(call: ApiCall) -> None:
+    """Record a backup or snapshot. Neither is refused if that fails: they help in an outage."""
+    services, request = call.services, call.request
+    assert call.auditor is not None, "the endpoint is not audited"
+    action, node = call.auditor.rule.action, services.me.name
+    if call.key_name:
+        _log.info("API key %r requested %s on node %s", call.key_name, action, node)
+
+    async def record() -> None:
+        async with asyncio.timeout(_RECORD_TIMEOUT_S):
+            if services.serving():
+                await record_action(call, node, once=False)
+            elif services.forward and services.state.level >= feature_levels.AUDIT_LOG:
+                body = msgspec.json.encode({"action": action, "node": node})
+                headers = {**request.headers, "content-type": _JSON, "accept": _JSON}
+                response = await services.forward(Request("POST", "/v1/audit", "", headers, body))
+                if response.status != HTTPStatus.OK:
+                    raise Unavailable(f"the leader responded with status {response.status}")
+
+    try:
+        await asyncio.create_task(record())  # a timeout needs a task, and a handler has none
+    except (ConsensusError, TimeballError, TimeoutError) as error:
+        _log.warning("could not record %s in the audit log: %r", action, error)

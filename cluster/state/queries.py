@@ -124,6 +124,8 @@ class StateReader:
         """Each queue's counts, by name."""
         self.configured: Mapping[str, ConfiguredQueue] = store.configured
         """The queues whose settings are not the default, by name; with or without jobs."""
+        self.audit = store.audit
+        """The audit log."""
         self.limits = store.limits
         """The named limits, and what is used of them."""
         self.queue_names = store.queue_names

@@ -12,6 +12,7 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.indexes.audit_log import AuditLog
 from timeball.cluster.state.indexes.deadlines import Deadlines
 from timeball.cluster.state.indexes.debounce import DebounceLines
 from timeball.cluster.state.indexes.dedup import (
@@ -141,6 +142,7 @@ class Store:
         self.draining_versions: dict[str, None] = {}
         """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()
+        self.audit = AuditLog()
         self.declarations = Declarations()
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
@@ -286,6 +288,7 @@ class Store:
             + _STORE_USE_BYTES * len(self.store_uses)
             + self.outbox.size
             + self.api_keys.size
+            + self.audit.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )

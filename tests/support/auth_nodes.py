@@ -118,6 +118,7 @@ def sample(endpoint, ids):
         "putNotificationRule": notification_rule(queue),
         "findUnusedValues": {"prefixes": []},
         "useStore": {"store": "/values", "ids": ["0" * 32], "users": [{"queue": queue}]},
+        "recordNodeAction": {"action": "takeBackup", "node": "a"},
         "holdLimit": {"delay_ms": 1},
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},

@@ -54,7 +54,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
 
     async def read(client: Client) -> tuple[ExecutionView, Any, checkpoints.Stored]:
         view = await client.execution(execution_id, **read_options)
-        payload = await payload_of(client, view, **read_options)
+        payload = await payload_of(client, view, show_sensitive, **read_options)
         stored = await checkpoints.read_stored(client, view, **read_options)
         return view, payload if show_sensitive else masked_payload(payload), stored
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import sys
 import time
@@ -150,13 +149,8 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
                 stream.write(formats.json_line(masked(execution)))
         stream.flush()
 
-    try:
+    with formats.writing_to(stream):
         cli.call(write_all)
-    except OSError as error:
-        # Python flushes standard output at exit, which would fail again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
-        if not isinstance(error, BrokenPipeError):
-            raise click.ClickException(f"the export is incomplete: {error.strerror}") from error
 
 
 @click.command()

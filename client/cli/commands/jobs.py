@@ -199,7 +199,7 @@ def update(
         version = if_version
         if retry_changes:
             # The API replaces the whole policy. The condition keeps a concurrent change to it.
-            view = await client.job(job_id, consistency="strong")
+            view = await client.job(job_id, show_sensitive=False, consistency="strong")
             fields["retry"] = apply_retry_options(view.retry, retry_changes)
             version = if_version or view.version
         return await client.update_job(job_id, **fields, if_version=version)
@@ -213,7 +213,9 @@ def update(
 @with_job_id
 def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: Any) -> None:
     """Show a job."""
-    stored = cli.call(lambda client: client.job(job_id, **read_options))
+    stored = cli.call(
+        lambda client: client.job(job_id, show_sensitive=show_sensitive, **read_options)
+    )
     cli.show(stored if show_sensitive else masked(stored), _format_details)
 
 

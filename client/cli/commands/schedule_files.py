@@ -146,7 +146,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
 
     async def fetch(client: Client) -> list[messages.ScheduleView]:
         return [
-            msgspec.structs.replace(view, job=await _whole(client, view.job))
+            msgspec.structs.replace(view, job=await _whole(client, view.job, show_sensitive))
             for view in await _list(client, queue, owner)
         ]
 
@@ -167,10 +167,10 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     cli.show(named, lambda _: write_schedule_file(whole, named).removesuffix("\n"))
 
 
-async def _whole(client: Client, job: messages.JobView) -> messages.JobView:
+async def _whole(client: Client, job: messages.JobView, show_sensitive: bool) -> messages.JobView:
     """Add what a list leaves out, and the stored values: a file may outlive their objects."""
     if job.step_count or names_in(job.payload):
-        job = await client.job(job.job_id)
+        job = await client.job(job.job_id, show_sensitive=show_sensitive)
     steps = job.steps and {
         name: {**step, "payload": await client._load_payload(step["payload"])}
         if "payload" in step

@@ -73,7 +73,7 @@ async def _fetch(
 ) -> Any:
     view = await client.execution(execution_id)
     if argument or payload:
-        stored = await client._load_payload(await payload_of(client, view))
+        stored = await client._load_payload(await payload_of(client, view, show_sensitive))
         stored = stored if show_sensitive else masked_payload(stored)
         if payload:
             return stored

@@ -48,6 +48,7 @@ class Principal:
         revalidate: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
+        self.is_person = False
         self.roles = frozenset(roles)
         self.scope = QueueScope(queues) if queues else None
         """None if the key may use every queue."""

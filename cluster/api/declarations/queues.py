@@ -19,7 +19,7 @@ from timeball.cluster.services.queues import queue_rate, stored_rate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.named_limits import Allowance, LimitDefinition
-from timeball.cluster.state.schema.operations import Audited, DeclareLimit, DeclareQueue
+from timeball.cluster.state.schema.operations import DeclareLimit, DeclareQueue
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import (
     ACTIVE,
@@ -109,8 +109,7 @@ async def _declare(
     if not body.dry_run:
         holds.confirm(hold)  # first, so that no other request finds it abandoned
         declare = DeclareQueue(queue, app, limits, known.limits, body.force)
-        audited = Audited(call.key_name, "declareQueues", queue, queue, declare)
-        status = await services.propose(audited if call.key_name else declare)
+        status = await services.propose(call.audited(declare, emits_event=True))
         if status in _REFUSALS:
             return DeclarationResult(queue, "refused", detail=_REFUSALS[status])
     if limits == DEFAULT_QUEUE_SETTINGS:
@@ -145,8 +144,7 @@ async def _declare_limit(
     if not body.dry_run:
         holds.confirm(subject)
         declare = DeclareLimit(name, declared.app, allowance, known.declared, body.force)
-        audited = Audited(call.key_name, "declareQueues", name, "", declare)
-        status = await services.propose(audited if call.key_name else declare)
+        status = await services.propose(call.audited(declare, emits_event=True))
         if status in _REFUSALS:
             return DeclarationResult(subject, "refused", detail=_REFUSALS[status])
     return DeclarationResult(subject, "created" if known.declared is None else "changed")

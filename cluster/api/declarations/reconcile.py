@@ -164,7 +164,7 @@ class Reconciler:
         results, propose = [], self._call.services.propose
         for start in range(0, len(planned), _PROPOSED_AT_ONCE):
             batch = planned[start : start + _PROPOSED_AT_ONCE]
-            results += await all_results([propose(operation) for operation in batch])
+            results += await all_results([propose(self._call.audited(one)) for one in batch])
         return results
 
     def _result(self, put: Put, changed: Changed) -> CheckedJob:

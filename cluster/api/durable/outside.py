@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter
@@ -48,11 +49,12 @@ from timeball.cluster.api.writes import Write, record_action
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
 from timeball.cluster.history.lookups import find_execution, not_found, required
+from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes, message_bytes
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus, Written
@@ -71,6 +73,7 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     "/v1/messages",
     summary="Send a message to an execution",
     permission=permissions.SUBMIT,
+    audit="operators",
     body=messages.NewMessage,
     parameters=(REQUEST_ID_HEADER,),  # accepted, but the message id identifies a repeat
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
@@ -127,8 +130,9 @@ async def deliver(
         raise _ended(execution, "it receives no more messages")
     if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
         raise write_error(services.state, written, job.queue)
-    if status is WriteStatus.STORED and call.principal and call.principal.has(permissions.ADMIN):
-        await record_action(call, execution_id, "sendMessage")
+    if status is WriteStatus.STORED and services.state.level < feature_levels.AUDIT_LOG:
+        with suppress(ConsensusError):  # only an event is lost
+            await record_action(call, execution_id, once=False)
     execution_id = _first_recipient(call, receipt_id) or execution_id
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
 

@@ -40,6 +40,7 @@ _STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
     "/v1/requests",
     summary="Send a request to an execution, and wait for its reply",
     permission=permissions.SUBMIT,
+    audit="operators",
     body=messages.NewMessage,
     parameters=(REQUEST_ID_HEADER, _WAIT),  # the message id identifies a repeat
     replies={200: _OUTCOME},

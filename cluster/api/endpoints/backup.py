@@ -14,7 +14,7 @@ from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import record_action
+from timeball.cluster.api.writes import record_on_any_node
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
@@ -37,6 +37,7 @@ PAUSE_FACTOR = 3
     summary="Download a backup that contains every acknowledged write",
     kind="plain",
     permission=permissions.ADMIN_CLUSTER,
+    audit="always",
     parameters=(boolean("archive", "Include this node's archive. Default: if it keeps one."),),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
     problems=(Conflict, NotCaughtUp, Unavailable),
@@ -53,7 +54,7 @@ async def take_backup(call: ApiCall) -> Response:
             "this node is already serving a backup or a state digest: retry, or use another node",
             retry_after_ms=RETRY_MS,
         )
-    await record_action(call, services.me.name)
+    await record_on_any_node(call)
     headers = {"Cache-Control": "no-store", APPLIED_INDEX: str(services.applied_index)}
     stream = Stream(
         _parts(services, with_archive), lambda: _log.warning("backup aborted: the client stalled")

@@ -18,7 +18,7 @@ from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import record_action
+from timeball.cluster.api.writes import record_action, record_on_any_node
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
@@ -296,13 +296,14 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     "/v1/cluster/snapshot",
     summary="Start a snapshot on the node that receives the request",
     permission=permissions.ADMIN_CLUSTER,
+    audit="always",
     kind="local",
     replies={202: Reply(messages.SnapshotBegun, "The snapshot has started.")},
     problems=(Conflict, Unavailable),
 )
 async def take_snapshot(call: ApiCall) -> HandlerResult:
     index = call.services.take_snapshot()
-    await record_action(call, call.services.me.name)
+    await record_on_any_node(call)
     return HandlerResult(messages.SnapshotBegun(node=call.services.me.name, index=index), 202)
 
 

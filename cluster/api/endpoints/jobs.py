@@ -13,6 +13,7 @@ from timeball.client import messages
 from timeball.client.errors import DuplicateJob, InvalidRequest, KeyReused, NotFound, QueueDraining
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall, parse_job_id
+from timeball.cluster.api.endpoints.audit import record_reveal
 from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.handler import (
     APPLIED,
@@ -21,6 +22,7 @@ from timeball.cluster.api.handler import (
     HandlerResult,
     parse_idempotency_key,
     parse_request_id,
+    prefers_masking,
     prefers_minimal,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
@@ -32,8 +34,9 @@ from timeball.cluster.api.spec import (
     REQUEST_ID_HEADER,
     Endpoints,
     Reply,
+    prefer,
 )
-from timeball.cluster.api.views.jobs import JOB_STATES, job_size, job_view
+from timeball.cluster.api.views.jobs import JOB_STATES, has_sensitive_arguments, job_size, job_view
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.api.workflows.scheduled import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
@@ -99,7 +102,7 @@ class PendingCreate(Deferred):
         warnings: list[str] | None = None,
     ) -> None:
         operation = operations.CreateJobs(request_id, [parsed.job], checksum)
-        super().__init__(call.services.propose(operation))
+        super().__init__(call.services.propose(call.audited(operation)))
         self._call = call
         self._recurs = parsed.recurs
         self._over = parsed.over
@@ -120,6 +123,7 @@ class PendingCreate(Deferred):
     "/v1/jobs",
     summary="Create a job",
     permission=permissions.SUBMIT,
+    audit="never",
     body=messages.NewJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={
@@ -162,6 +166,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     "/v1/jobs/batch",
     summary="Create up to 1,000 jobs",
     permission=permissions.SUBMIT,
+    audit="never",
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},
@@ -402,10 +407,16 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
     )
 
 
+_PREFER_MASKING = prefer(
+    "`sensitive=masked`: mask sensitive arguments. Otherwise the audit log records their reader."
+)
+
+
 @endpoints.get(
     "/v1/jobs/{job_id}",
     summary="Get a job",
     permission=permissions.READ_OR_SUBMIT,
+    parameters=(_PREFER_MASKING,),
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
 )
 async def get_job(call: ApiCall) -> HandlerResult:
@@ -416,13 +427,14 @@ async def get_job(call: ApiCall) -> HandlerResult:
     executions = list(call.services.state.executions_of(job))
     if job.recurrence is None and not executions:  # it is from the archive
         executions, _ = await required(with_archived(call, job, None, 1))
-    return _render_job(call, job, executions, etag_of(job.version))
+    return await _render_job(call, job, executions, etag_of(job.version))
 
 
 @endpoints.get(
     "/v1/jobs/by-name/{name}",
     summary="Get a recurring job by its name",
     permission=permissions.READ_OR_SUBMIT,
+    parameters=(_PREFER_MASKING,),
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },
@@ -433,19 +445,20 @@ async def get_named_job(call: ApiCall) -> HandlerResult:
     if job is None:
         raise no_such_job(call.request)
     executions = list(call.services.state.executions_of(job))
-    return _render_job(call, job, executions, named_etag_of(job.id, job.version))
+    return await _render_job(call, job, executions, named_etag_of(job.id, job.version))
 
 
-def _render_job(call: ApiCall, job: Job, executions: list[Execution], etag: str) -> HandlerResult:
+async def _render_job(
+    call: ApiCall, job: Job, executions: list[Execution], etag: str
+) -> HandlerResult:
     request, state = call.request, call.services.state
     now_ms = call.services.now_ms()
-    view = job_view(call, job, executions, state.key_of(job), request.response_format, now_ms)
+    form, masked = request.response_format, prefers_masking(request)
+    view = job_view(call, job, executions, state.key_of(job), form, now_ms, masked=masked)
     if waits := next(filter(None, [limit_waits(call, one) for one in executions]), None):
         view = replace(view, waiting_for_limits=waits)
     if job.options.workflow is not None:
-        view = replace(
-            view, steps=render_steps(call, job.options.workflow, request.response_format)
-        )
+        view = replace(view, steps=render_steps(call, job.options.workflow, form, masked=masked))
     elif (
         job.options.debounce is not None
         and job.state is JobState.ACTIVE
@@ -453,4 +466,6 @@ def _render_job(call: ApiCall, job: Job, executions: list[Execution], etag: str)
     ):
         blocker = state.debounce_blocker(executions[0])
         view = replace(view, waits_for=None if blocker is None else str(blocker.job.id))
+    if not masked and has_sensitive_arguments(job):
+        await record_reveal(call, job)
     return with_etag(request, view, etag, state.level)

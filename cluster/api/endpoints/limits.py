@@ -143,6 +143,7 @@ async def update_limit(call: ApiCall) -> LimitView:
     "/v1/limits/{name}/hold",
     summary="Hold a limit or one key until a time",
     permission=permissions.WORK_OR_SUBMIT,
+    audit="operators",
     body=messages.LimitHold,
     replies=_CHANGED,
     problems=(Conflict, LIMIT_REACHED),

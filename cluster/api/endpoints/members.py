@@ -163,7 +163,7 @@ async def _changing(services: Services) -> AsyncIterator[None]:
 
 
 async def _changed(call: ApiCall, name: str, warnings: tuple[str, ...] = ()) -> messages.Membership:
-    _log.info("%s succeeded for node %s", call.action, name)
+    _log.info("%s %s succeeded for node %s", call.request.method, call.request.path, name)
     await record_action(call, name)
     return _membership(call.services, warnings)
 

@@ -11,7 +11,7 @@ from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
 from timeball.cluster.api.errors import no_such_execution
 from timeball.cluster.api.spec import Endpoints, Reply
-from timeball.cluster.api.writes import Write, audited
+from timeball.cluster.api.writes import Write
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -138,7 +138,7 @@ async def _move_with_children(call: ApiCall, root: Execution, source: str, targe
 
 async def _move(call: ApiCall, runs: list[Execution], source: str, target: str) -> int:
     operation = operations.MoveRuns([(one.job.id, one.nominal_ms) for one in runs], source, target)
-    moved: int = await call.propose(audited(call, operation))
+    moved: int = await call.propose(operation)
     return moved
 
 

@@ -37,6 +37,7 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
 )
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.workflows import decode_steps
 from timeball.cluster.wire.ids import execution_state
 from timeball.cluster.wire.timestamps import render_timestamp
 
@@ -76,6 +77,7 @@ def job_view(
     *,
     fires: int = NEXT_FIRES,
     listed: bool = False,
+    masked: bool = False,
 ) -> messages.JobView:
     """Render a job. `fires` limits how many upcoming times of its timetable are computed.
 
@@ -90,7 +92,7 @@ def job_view(
         **render_settings(call, job, options),
         job_id=str(job.id),
         state=job_state(job),
-        payload=render_value(_listed_payload(job.payload) if listed else job.payload, form),
+        payload=render_value(masked_call(job.payload) if listed or masked else job.payload, form),
         schedule=_schedule(job, executions),
         retry=render_policy(job.retry),
         idempotency_key=job.idempotency_key or None,
@@ -108,7 +110,15 @@ def job_view(
     )
 
 
-def _listed_payload(packed: bytes) -> bytes:
+def has_sensitive_arguments(job: Job) -> bool:
+    """Return whether masking changes the payload of a job or of one of its steps."""
+    workflow = job.options.workflow
+    steps = () if workflow is None else decode_steps(workflow.steps)
+    payloads = [job.payload, *(step.job.payload for step in steps)]
+    return any(masked_call(payload) != payload for payload in payloads)
+
+
+def masked_call(packed: bytes) -> bytes:
     """Mask only a task's call: in another payload, a released program may use "sensitive"."""
     masked = masked_payload(packed)
     if masked == packed:

@@ -14,7 +14,7 @@ from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.encoding.payloads import EMPTY, render_value
 from timeball.cluster.api.errors import conflict_at, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.views.jobs import render_policy, render_settings
+from timeball.cluster.api.views.jobs import masked_call, render_policy, render_settings
 from timeball.cluster.api.workflows.graphs import parse_graph
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.records import Job
@@ -103,15 +103,16 @@ def check_update(body: messages.JobUpdate, job: Job) -> None:
 
 
 def render_steps(
-    call: ApiCall, workflow: StoredWorkflow, form: Format
+    call: ApiCall, workflow: StoredWorkflow, form: Format, *, masked: bool
 ) -> dict[str, messages.NewStep]:
     """Render the steps, parents first. Putting them again changes nothing."""
     steps, rendered = decode_steps(workflow.steps), {}
     for step in steps:
         job = step.job
+        payload = masked_call(job.payload) if masked else job.payload
         rendered[step.name] = messages.NewStep(
             **render_settings(call, job, job.options or NO_OPTIONS),
-            payload=None if job.payload == EMPTY else render_value(job.payload, form),
+            payload=None if payload == EMPTY else render_value(payload, form),
             schedule=messages.After(job.delay_ms) if job.delay_ms else None,
             retry=_DEFAULT_RETRY if job.retry is None else render_policy(job.retry),
             after=tuple(steps[parent].name for parent in step.after),

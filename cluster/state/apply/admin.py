@@ -12,8 +12,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.audit import apply_with_entry
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.operations import Audited, CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus, ItemResult
 from timeball.cluster.state.schema.validation import is_valid_api_key
@@ -56,13 +58,19 @@ def apply_audited(
     store: Store, operation: Audited, rules: Mapping[type, Callable[[Store, Any], object]]
 ) -> object:
     """Apply the wrapped operation by its rule, then emit the event unless nothing changed."""
-    wrapped = operation.operation
-    result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
+    wrapped, note = operation.operation, operation.note
+    if note is None:
+        result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
+    else:
+        result = apply_with_entry(store, operation, note, rules)
+        if not note.emits_event:
+            return result
     count = 0
     if isinstance(result, list):
         count = sum(item is ItemResult.ACCEPTED for item in result)
     status = getattr(result, "status", result)
     changed = status is ChangeStatus.CREATED or status is ChangeStatus.CHANGED
+    changed = changed or status is WriteStatus.STORED
     if wrapped is None or changed or count:
         what = f"{operation.action} {operation.target}"
         store.events.add(

@@ -41,6 +41,8 @@ _RECEIPTS_PART: Final = 32
 _KEYS_PART: Final = 8
 _DEAD_PART: Final = 8
 """Each kind may always keep the budget divided by this."""
+_AUDIT_PART: Final = 32
+"""The audit log never keeps more, and the growth of the rest does not shrink it."""
 _SUCCEEDED: Final = ExecutionState.SUCCEEDED
 _DEAD: Final = ExecutionState.DEAD
 _ACTIVE: Final = JobState.ACTIVE
@@ -62,6 +64,8 @@ def trim(store: Store) -> None:
     store.receipts.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
     if store.limits.size:
         store.limits.trim(now_ms, MAX_USES * steps)
+    if store.audit.size:
+        store.audit.trim(now_ms, store.memory.limit // _AUDIT_PART, steps)
     if store.instructions:
         _trim_instructions(store, steps)
     store.count_other_bytes()

@@ -135,6 +135,7 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         if queue.meter is not None:
             queue.meter.rewind(now_ms)
     store.limits.rewind(from_ms, now_ms)
+    store.audit.rewind(now_ms)
     for worker, (instruction, since_ms) in store.instructions.items():
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
     for key in store.api_keys:  # an expiry is an absolute time, and stays

@@ -106,3 +106,5 @@ PINNED_RUNS: Final = 14  # a run stays on the version of its app that began it
 BATCH_JOBS: Final = 14  # several jobs share a call, and its loss uses none of their attempts
 
 DECLARED_TASKS: Final = 14  # their options and the schemas of their arguments
+
+AUDIT_LOG: Final = 14

@@ -22,6 +22,7 @@ import msgspec
 
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
+from timeball.cluster.state.schema.audit import AuditNote
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
@@ -558,6 +559,7 @@ class Audited(AdminOperation, frozen=True, tag=29):
     """Apply `operation`, and emit an event if it changed anything. Result: the operation's.
 
     Without an operation, this only records an `action` that took place outside the log.
+    With a `note` (level 14) it adds an audit entry, and the operation may be of any kind.
     """
 
     LEVEL = feature_levels.ADMIN_EVENTS
@@ -566,15 +568,21 @@ class Audited(AdminOperation, frozen=True, tag=29):
     action: str
     target: str = ""
     queue: str = ""
-    operation: AnyAdminOperation | None = None
+    operation: AnyOperation | None = None
+    note: AuditNote | None = None
 
     def required_level(self) -> int:
         """Return the higher of this wrapper's level and the wrapped operation's."""
-        return max(self.LEVEL, self.operation.required_level() if self.operation else 0)
+        level = self.LEVEL if self.note is None else feature_levels.AUDIT_LOG
+        return max(level, self.operation.required_level() if self.operation else 0)
 
     def item_count(self) -> int:
         """Return the wrapped operation's count."""
         return self.operation.item_count() if self.operation else 1
+
+    def is_new_work(self) -> bool:
+        """Return whether the wrapped operation adds work."""
+        return self.operation is not None and self.operation.is_new_work()
 
 
 class ReplayArchived(AdminOperation, frozen=True, tag=30):

@@ -12,6 +12,7 @@ import msgspec
 
 from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.audit import AuditEntry, AuditRetention
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import (
@@ -169,6 +170,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.LIMITS, list[AnyLimitRecord]),
         (sections.DRAINING_VERSIONS, list[str]),
         (sections.DECLARED_TASKS, list[TaskDeclaration]),
+        (sections.AUDIT_LOG, list[AuditRetention | AuditEntry]),
         (sections.END, list[int]),
     )
 }

@@ -171,6 +171,9 @@ class SnapshotLoader(JobLoader):
             store.declarations.tasks.add(record)
         elif kind == sections.LIMITS:
             load_limit_record(store, record)
+        elif kind == sections.AUDIT_LOG:
+            if not store.audit.load(record, store.log_time_ms):
+                refuse(f"audit entry {record.id} is out of order")
         elif kind == sections.SERVED_QUEUES:
             store.served[record] = None
         elif kind == sections.DRAINING_VERSIONS:

@@ -32,6 +32,7 @@ STORE_USES = 22
 LIMITS = 23
 DRAINING_VERSIONS = 26
 DECLARED_TASKS = 35
+AUDIT_LOG = 36
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
@@ -52,6 +53,7 @@ LEVELS: Final[dict[int, int]] = {
     LIMITS: feature_levels.NAMED_LIMITS,
     DRAINING_VERSIONS: feature_levels.PINNED_RUNS,
     DECLARED_TASKS: feature_levels.DECLARED_TASKS,
+    AUDIT_LOG: feature_levels.AUDIT_LOG,
 }
 """The feature level that introduced each kind of record, in stream order.
 

@@ -151,6 +151,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.LIMITS: store.limits.records(),
         sections.DRAINING_VERSIONS: list(store.draining_versions),
         sections.DECLARED_TASKS: iter(store.declarations.tasks),
+        sections.AUDIT_LOG: store.audit.records(),
     }
 
 

@@ -31,6 +31,7 @@ from timeball.cluster.state.schema import (
     streams,
 )
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
+from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -582,7 +583,11 @@ class Recorder:
         """The operation, sometimes under a request id, which may have been used before."""
         if isinstance(operation, AdminOperation) and self.rng.random() < 0.1:
             wrapped = self.rng.choice([operation, operation, None])
-            operation = Audited("ops", "someAction", "mail", "mail", wrapped)
+            note = AuditNote(AuditRetention(600_000, 8_000), emits_event=True)
+            has_log = self.machine.level >= feature_levels.AUDIT_LOG
+            operation = Audited(
+                "ops", "someAction", "mail", "mail", wrapped, note if has_log else None
+            )
         if not isinstance(operation, AdminOperation) or self.rng.random() < 0.7:
             return operation
         request_id = f"a{self.rng.randrange(60)}"

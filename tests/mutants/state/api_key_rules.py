@@ -66,8 +66,8 @@ RULES = (
     Mutant(
         "admin-action-not-recorded",
         "An admin action is proposed together with its event.",
-        "cluster/api/writes.py::Write.propose",
-        "audited(self._call, operation)",
+        "cluster/api/call.py::ApiCall.propose",
+        "self.audited(operation)",
         "operation",
         EVENTS,
     ),

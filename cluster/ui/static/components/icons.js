@@ -6,6 +6,7 @@ const CIRCLE = "M8 1.75a6.25 6.25 0 1 0 0 12.5 6.25 6.25 0 0 0 0-12.5z";
 const PATHS = {
   overview: "M1.5 8.5h3l2-5.5 3 10 2-4.5h3",
   queues: "M2 4h12M2 8h12M2 12h7",
+  audit: "M3.5 1.5h9v13h-9zM6 5h4M6 8h4M6 11h2",
   limits: "M2.6 12.5a6.25 6.25 0 1 1 10.8 0zM8 9.5l2.5-3.5",
   schedules: `${CIRCLE}M8 4.5V8l2.5 1.5`,
   executions: "M4.5 2.5v11l8.5-5.5z",

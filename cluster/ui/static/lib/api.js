@@ -82,7 +82,9 @@ async function request(target, options, parse = parseJson) {
   const key = apiKey();
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
-  const headers = { ...headersFor("application/json", key), ...options.headers };
+  // No page shows a sensitive argument, and getting one would be recorded in the audit log.
+  const masking = { Prefer: "sensitive=masked" };
+  const headers = { ...headersFor("application/json", key), ...masking, ...options.headers };
   let response;
   let text;
   try {

@@ -1,6 +1,7 @@
 /** The sections of the UI, with their pages, keyboard shortcuts and who may open them. */
 
 import { can, canOnCluster } from "../lib/session.js";
+import { AuditPage } from "../pages/audit.js";
 import { BulkActionPage, BulkActionsPage } from "../pages/bulk/actions.js";
 import { ClusterPage } from "../pages/cluster/cluster.js";
 import { DeadLettersPage } from "../pages/dead-letters.js";
@@ -81,6 +82,7 @@ export const SECTIONS = [
     list: WorkersPage,
     allowed: () => canOnCluster("read"),
   },
+  { path: "audit", name: "Audit log", icon: "audit", key: "a", list: AuditPage },
   {
     path: "cluster",
     name: "Cluster",

@@ -12,6 +12,7 @@ import pytest
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
+from timeball.cluster.config.schema import Limits
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
@@ -116,7 +117,7 @@ class ApiHarness:
         self.before: Callable[[Any], None] = lambda _operation: None
         self.proposed: list[Any] = []
         services: Any = Services(
-            settings=SimpleNamespace(queues=None, auth=None),  # type: ignore[arg-type]
+            settings=SimpleNamespace(queues=None, auth=None, limits=Limits()),  # type: ignore[arg-type]
             me=SimpleNamespace(name="n1"),  # type: ignore[arg-type]
             state=log.machine,
             replica=self.replica,  # type: ignore[arg-type]

@@ -252,3 +252,14 @@ async def test_no_call_fails_while_every_node_is_replaced(growing):
         assert sorted(received) == sorted(created)
         archived = await nodes.listed(client.search_executions(state="succeeded"))
         assert sorted(archived) == sorted(created)
+
+
+@virtual
+async def test_changes_of_members_are_in_the_audit_log(growing):
+    async with growing() as nodes:
+        client = nodes.client()
+        await nodes.admit("d")
+        await client.move_member("d", http="new.test:7001")
+        await client.remove_member("d")
+        found = [(one.action, one.target) async for one in client.audit_log()]
+        assert found == [("removeMember", "d"), ("moveMember", "d"), ("addMember", "d")]

@@ -11,6 +11,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
+import { JobAudit } from "../audit.js";
 import { limitLinks } from "../limits/limits.js";
 import { getQueue } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
@@ -74,7 +75,8 @@ function details(execution, job) {
         ${loaded(job, (found) => html`<div class="body">${payloadDetails(found?.payload)}</div>`)}
       <//>
       <${Card} title="Result"><div class="body">${result(execution)}</div><//>
-    </div>`;
+    </div>
+    ${can("read") && html`<${JobAudit} key="audit ${id}" job=${execution.job_id} />`}`;
 }
 
 /**

@@ -4,7 +4,7 @@ import { Card, empty, historyNotice, loaded, notice } from "../../components/lay
 import { get, messageOf } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { toJson } from "../../lib/json.js";
+import { downloadLines } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { dateTime } from "../../lib/time.js";
@@ -101,17 +101,6 @@ function suggestion({ suggestion: q }) {
   return q && html`Did you mean <a href=${hrefWith({ q })}><code>${q}</code></a>?${" "}`;
 }
 
-/**
- * Saves one line of JSON for each execution. The node has masked the sensitive arguments.
- * @param {Api.FoundExecution[]} executions
- */
-function download(executions) {
-  const lines = executions.map((one) => `${toJson(one)}\n`);
-  const url = URL.createObjectURL(new Blob(lines, { type: "application/x-ndjson" }));
-  Object.assign(document.createElement("a"), { href: url, download: "executions.jsonl" }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 60_000);
-}
-
 /** @param {{title: string, query: Query, help: View, controls: View}} props Its key must change with the query. */
 export function Matches({ title, query, help, controls }) {
   const { polled, busy, error, full, more } = useSearch(query);
@@ -124,7 +113,7 @@ export function Matches({ title, query, help, controls }) {
     page &&
     html`<span class="muted" role="status">${amount}</span>
       ${(rows.length > 0 || page.cursor) && controls}
-      ${rows.length > 0 && html`<button type="button" title="Download the rows below as JSON lines" onClick=${() => download(rows)}>Export</button>`}`;
+      ${rows.length > 0 && html`<button type="button" title="Download the rows below as JSON lines" onClick=${() => downloadLines(rows, "executions.jsonl")}>Export</button>`}`;
   /** @param {Api.SearchPage} page */
   const unfinished = (page) => html`<div class="pager reach" aria-busy=${busy}>
     <p role="status">

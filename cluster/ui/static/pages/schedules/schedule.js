@@ -11,6 +11,7 @@ import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
+import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { backfillDialog, quickControls } from "./controls.js";
@@ -104,7 +105,8 @@ function details({ job, explained, schedule }, at) {
         <//>
         ${!job.step_count && html`<${Card} title="Arguments"><div class="body">${payloadDetails(job.payload)}</div><//>`}
       </div>
-    </div>`;
+    </div>
+    ${can("read") && html`<${JobAudit} key="audit ${job.job_id}" job=${job.job_id} />`}`;
 }
 
 /** @param {Api.FateView[]} past */

@@ -30,7 +30,7 @@ GRANTED = {
     "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
-    "|listTasks|listVersions|listLimits|getLimit|listLimitKeys"
+    "|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -46,6 +46,7 @@ FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueu
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
 FILTERED |= {"listTasks", "listVersions", "listLimits", "listNotificationRules"}
+FILTERED |= {"listAudit"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 
@@ -177,3 +178,74 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
         text = await read_stream(reply) if reply.response.stream else reply.response.body
         assert b'"unknown"' not in text or endpoint.id == "getDescription"
         assert SECRET.encode() in text or endpoint.id not in FILTERED - {"getStatistics"}
+
+
+NOT_AUDITED = (
+    "createJobs?|enqueueTask|createWorkflow|(send|release)OutboxRows"  # they enqueue
+    "|claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
+    "|(checkpoint|suspend|decline)Executions|(describe|remove)Worker|useStore"
+    "|declareTasks"  # workers' own
+    "|previewSchedule|previewBulk|checkSchedules|findUnusedValues"  # they change nothing
+)
+"""Every other endpoint but a GET must be audited."""
+UNDONE_FIRST = {
+    "resume(Job|Execution|Queue)": "pause",
+    "resumeWorker": "quiet",
+    "resumeVersion": "drain",
+}
+"""What has to happen before the sample changes something."""
+CHANGES = {
+    "(put|update)Queue|updateLimit": {"max_concurrency": 7},
+    "send(Message|Request)": {"message_id": "m"},
+    "declareQueues": {"queues": [{"queue": "q", "app": "a", "limits": {"max_concurrency": 1}}]},
+    "putNotificationRule": {"job": {"queue": "other"}},
+    "createApiKey": {"name": "new", "roles": ["read"]},
+    "transferLeadership": {"name": "a"},
+}
+"""What a sample's body needs in order to change something."""
+UNCHANGED = {"repairTime", "addMember", "moveMember", "removeMember"}
+"""These need other clusters; see `test_member_routes.py` and `test_audit_log.py`."""
+NEVER_A_REPEAT = {"takeBackup", "takeSnapshot", "recordNodeAction"}
+
+
+async def changing_sample(nodes, endpoint):
+    ids = await populate(nodes)
+    if endpoint.id == "cancelWorkflow":
+        ids |= await nodes.admin("POST", "/v1/workflows", {"steps": {"a": {"queue": SECRET}}})
+    elif endpoint.id == "revokeApiKey":
+        await nodes.create_key(ids["name"], "read")
+    elif endpoint.id == "resetStores":
+        use = next(each for each in ENDPOINTS if each.id == "useStore")
+        await nodes.admin(*sample(use, ids))
+    elif endpoint.id == "stopBulk":
+        for _ in range(3):
+            await nodes.admin("POST", "/v1/jobs/batch", {"jobs": [{"queue": "many"}] * 1_000})
+        cancel = {"action": "cancel", "filter": {"queue": "many"}}
+        ids |= await nodes.admin("POST", "/v1/bulk", cancel)
+    method, path, body = sample(endpoint, ids)
+    for pattern, verb in UNDONE_FIRST.items():
+        if re.fullmatch(pattern, endpoint.id):
+            await nodes.admin(method, path.replace("resume", verb))
+    for pattern, fields in CHANGES.items():
+        if re.fullmatch(pattern, endpoint.id):
+            body |= fields
+    return method, path, body
+
+
+@each_endpoint
+@virtual
+async def test_every_endpoint_that_changes_something_is_audited(endpoint):
+    is_audited = endpoint.method != "GET" and not re.fullmatch(NOT_AUDITED, endpoint.id)
+    assert (endpoint.audit_rule is not None) == is_audited
+    if endpoint.method == "GET":
+        return
+    nodes = await AuthNodes().start()
+    key = await nodes.create_key("owner", "admin")
+    request = await changing_sample(nodes, endpoint)
+    reply = await nodes.ask(key, *request, timeball_request_id="once")
+    if endpoint.id not in NEVER_A_REPEAT:
+        await nodes.ask(key, *request, timeball_request_id="once")
+    entries = (await nodes.admin("GET", "/v1/audit?actor=owner"))["entries"]
+    action = "takeBackup" if endpoint.id == "recordNodeAction" else endpoint.id
+    expected = [action] if is_audited and endpoint.id not in UNCHANGED else []
+    assert [entry["action"] for entry in entries] == expected, reply

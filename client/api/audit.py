@@ -1,0 +1,52 @@
+"""The client method that searches the audit log."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient
+from timeball.client.messages import Consistency
+from timeball.client.times import Time
+
+
+class AuditCalls(BaseClient):
+    """The audit log method of `Client`."""
+
+    async def audit_log(
+        self,
+        *,
+        actor: str | None = None,
+        action: str | None = None,
+        target: str | None = None,
+        queue: str | None = None,
+        job: str | None = None,
+        at_after: Time | None = None,
+        at_before: Time | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.AuditEntry]:
+        """Iterate over the audit entries that match every filter, newest first.
+
+        Args:
+            actor: The name of an API key or a person.
+            action: A part of the action's name in any case, such as "cancel" or "reveal".
+            target: The id or name that the request gave.
+            queue: A queue that the action affected.
+            job: The id of a job that the action affected, or of one of its executions.
+            at_after: The earliest time, inclusive.
+            at_before: The latest time, exclusive.
+            page_size: How many entries each request fetches.
+            consistency: "strong" includes every action that was acknowledged before.
+            min_index: Wait until the node has applied the log up to this index.
+
+        Raises:
+            Conflict: Some nodes are not yet upgraded.
+        """
+        query = {"actor": actor, "action": action, "target": target, "queue": queue, "job": job}
+        rest = {"at_after": at_after, "at_before": at_before, "limit": page_size}
+        pages = self._pages("/v1/audit", messages.AuditPage, query | rest, consistency, min_index)
+        async for page in pages:
+            for entry in page.entries:
+                yield entry

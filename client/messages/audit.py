@@ -1,0 +1,49 @@
+"""The audit log: who did what, and when."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from timeball.client.messages.api_keys import ApiKeyName
+from timeball.client.messages.base import Answer, Request
+
+
+class AuditEntry(Answer, frozen=True, kw_only=True):
+    """One action. A caller that is limited to queues gets only the part in those queues."""
+
+    entry_id: str
+    at: str
+    actor: str
+    """The name of an API key or a person. Empty if the cluster requires no keys."""
+    actor_kind: Literal["key", "person", "anonymous"]
+    action: str
+    """The endpoint's operation id, such as `cancelJob`, or `revealArguments`."""
+    target: str
+    """The id or name that the request gave, if any."""
+    detail: str
+    """The fields of the request. Those that may hold a secret are listed without their values."""
+    queues: tuple[str, ...]
+    """Also queue patterns, and named limits as `limit:NAME`. Empty for the whole cluster."""
+    job_ids: tuple[str, ...]
+    """The jobs that the action changed or created, and the one that it named."""
+
+
+class AuditPage(Answer, frozen=True):
+    """One page of entries, newest first. It may be short or empty and still have a `cursor`."""
+
+    entries: list[AuditEntry]
+    cursor: str | None
+    applied_index: int
+
+
+class NodeAction(Request, frozen=True):
+    """What a follower has done for the caller, and asks the leader to record."""
+
+    action: Literal["takeBackup", "takeSnapshot"]
+    node: ApiKeyName
+
+
+class ActionRecorded(Answer, frozen=True):
+    """The audit log has the entry from this index on."""
+
+    applied_index: int

@@ -1,0 +1,187 @@
+"""Endpoints of the audit log, and the entries for reading a sensitive argument."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import Conflict
+from timeball.cluster.api.auditing import Auditor, AuditRule
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.writes import record_action
+from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.state.apply.audit import queues_of
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.queries import Span
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.api_keys import LIMIT_GRANT
+from timeball.cluster.state.schema.audit import Affected, AuditEntry
+from timeball.cluster.state.schema.operations import Audited
+from timeball.cluster.wire.query import (
+    CURSOR,
+    JOB,
+    LIMIT,
+    QUEUE,
+    Parameter,
+    encode_cursor,
+    text_filter,
+)
+from timeball.cluster.wire.timestamps import render_timestamp
+
+_REVEAL = AuditRule("revealArguments")
+_SAME_REVEAL_MS = 3_600_000
+"""A caller that reads a job again within this time, as one that polls does, adds no entry."""
+_MAX_SCANNED = 5_000
+_MAX_JOB_IDS = 20_000
+"""A page ends when it has examined this many entries, or lists this many jobs."""
+
+_ACTOR = text_filter("actor", 0, 320, "Only actions of this API key or person.")
+_ACTION = text_filter("action", 1, 64, "Only actions whose name contains this, in any case.")
+_TARGET = text_filter("target", 1, 320, "Only actions on this id or name.")
+_TIMES = (
+    Parameter("at_after", messages.Instant, "Only actions at or after this time."),
+    Parameter("at_before", messages.Instant, "Only actions before this time."),
+)
+
+endpoints = Endpoints("audit")
+
+
+@dataclass(frozen=True)
+class _Filter:
+    actor: str | None
+    action: str
+    target: str | None
+    span: Span
+    queue: str | None
+    job: int | None
+    bulk_ids: frozenset[str]
+    """The bulk actions that the job's executions name as their reason."""
+
+    def admits(self, entry: AuditEntry) -> bool:
+        return (
+            self.actor in (None, entry.actor)
+            and self.action in entry.action.lower()
+            and self.target in (None, entry.target)
+            and self.span.holds(entry.time_ms)
+            and (self.queue is None or any(self.queue in part.queues for part in entry.affected))
+            and (
+                self.job is None
+                or any(self.job in part.jobs for part in entry.affected)
+                or (entry.action == "startBulk" and entry.target in self.bulk_ids)
+            )
+        )
+
+
+@endpoints.get(
+    "/v1/audit",
+    summary="Search the audit log, newest first",
+    permission=permissions.READ,
+    parameters=(_ACTOR, _ACTION, _TARGET, QUEUE, JOB, *_TIMES, LIMIT, CURSOR),
+    replies={200: Reply(messages.AuditPage, "One page of entries.")},
+    problems=(Conflict,),
+)
+async def list_audit(call: ApiCall) -> messages.AuditPage:
+    services, query = call.services, call.query
+    limit, cursor = query.number(LIMIT), query.cursor("audit", 1)
+    await call.wait_until_fresh()
+    services.require_level(feature_levels.AUDIT_LOG, "the audit log")
+    wanted = _Filter(
+        query.text(_ACTOR),
+        (query.text(_ACTION) or "").lower(),
+        query.text(_TARGET),
+        query.time_range("at"),
+        query.queue(),
+        query.job(),
+        _bulk_ids(call, query.job()),
+    )
+    found: list[messages.AuditEntry] = []
+    job_ids, next_cursor = 0, None
+    entries = services.state.audit.before(None if cursor is None else cursor[0], _MAX_SCANNED + 1)
+    for place, entry in enumerate(entries):
+        if len(found) == limit or place == _MAX_SCANNED or job_ids >= _MAX_JOB_IDS:
+            next_cursor = encode_cursor("audit", (entries[place - 1].id,))
+            break
+        if wanted.admits(entry) and (seen := _visible(call, entry)) and wanted.admits(seen):
+            found.append(_render(seen))
+            job_ids += len(found[-1].job_ids)
+    return messages.AuditPage(found, next_cursor, services.applied_index)
+
+
+def _bulk_ids(call: ApiCall, job_id: int | None) -> frozenset[str]:
+    job = None if job_id is None else call.job(job_id)
+    reasons = [] if job is None else [one.reason for one in call.services.state.executions_of(job)]
+    return frozenset(one.removeprefix("bulk:") for one in reasons if one.startswith("bulk:"))
+
+
+def _visible(call: ApiCall, entry: AuditEntry) -> AuditEntry | None:
+    """Return what the caller may see of an entry."""
+    if entry.admins_only and not call.may(permissions.ADMIN_CLUSTER):
+        return None
+    parts = tuple(part for part in entry.affected if call.scope is None or _may_see(call, part))
+    if len(parts) == len(entry.affected):
+        return entry
+    return replace(entry, target="", detail="", affected=parts) if parts else None
+
+
+def _may_see(call: ApiCall, part: Affected) -> bool:
+    return bool(part.queues) and all(
+        call.may_use_limit(name.removeprefix(LIMIT_GRANT))
+        if name.startswith(LIMIT_GRANT)
+        else call.may_use(name)
+        for name in part.queues
+    )
+
+
+def _render(entry: AuditEntry) -> messages.AuditEntry:
+    return messages.AuditEntry(
+        entry_id=str(entry.id),
+        at=render_timestamp(entry.time_ms),
+        actor=entry.actor,
+        actor_kind="person" if entry.is_person else "key" if entry.actor else "anonymous",
+        action=entry.action,
+        target=entry.target,
+        detail=entry.detail,
+        queues=tuple(sorted({queue for part in entry.affected for queue in part.queues})),
+        job_ids=tuple(str(job) for part in entry.affected for job in part.jobs),
+    )
+
+
+@endpoints.post(
+    "/v1/audit",
+    summary="Record a backup or snapshot that a follower serves; nodes send this themselves",
+    permission=permissions.ADMIN_CLUSTER,
+    body=messages.NodeAction,
+    replies={200: Reply(messages.ActionRecorded, "The entry is committed.")},
+    problems=(Conflict,),
+)
+async def record_node_action(call: ApiCall) -> messages.ActionRecorded:
+    services = call.services
+    body: messages.NodeAction = call.body()
+    services.require_level(feature_levels.AUDIT_LOG, "the audit log")
+    rule = AuditRule(body.action, admins_only=True, emits_event=True)
+    call.auditor = Auditor(rule, services, call.request)
+    await record_action(call, body.node, once=False)
+    return messages.ActionRecorded(services.applied_index)
+
+
+async def record_reveal(call: ApiCall, job: Job) -> None:
+    """Commit the entry before a caller gets a job's sensitive arguments. Only the leader can."""
+    services, state = call.services, call.services.state
+    if call.principal is None or state.level < feature_levels.AUDIT_LOG:
+        return
+    target, detail = str(job.id), f"version={job.version}"
+    for entry in state.audit.recent_of(call.key_name):
+        is_same = (entry.action, entry.target, entry.detail) == (_REVEAL.action, target, detail)
+        if is_same and entry.time_ms > services.now_ms() - _SAME_REVEAL_MS:
+            return
+    if not services.serving():
+        raise NotLeader(None)  # the request is forwarded
+    audited = Auditor(_REVEAL, services, call.request).wrap(None, target)
+    assert isinstance(audited, Audited)
+    assert audited.note is not None
+    note = replace(audited.note, detail=detail, job=job.id, queues=queues_of(job))
+    await services.propose(replace(audited, note=note))

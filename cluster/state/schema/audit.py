@@ -1,0 +1,51 @@
+"""The entries of the audit log, as the log and snapshots store them (decision 0050).
+
+All structs are positional. Add a field only at the end, with a default.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class AuditRetention(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
+    """The limits of the audit log. The leader sends its own with each entry."""
+
+    keep_ms: int
+    max_bytes: int
+
+
+class AuditNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What only the API knows of a request. The rest of its entry follows from the operation."""
+
+    retention: AuditRetention
+    is_person: bool = False
+    detail: str = ""
+    job: int = 0
+    """The job that the request names, if any."""
+    queues: tuple[str, ...] = ()
+    """The queues or queue patterns of an action whose operation names none."""
+    admins_only: bool = False
+    emits_event: bool = False
+
+
+class Affected(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A part of an action, which only a caller that may use all of its queues can see."""
+
+    queues: tuple[str, ...]
+    """A named limit is given as in an API key's scope. Empty means the whole cluster."""
+    jobs: tuple[int, ...] = ()
+
+
+class AuditEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """One action. Ids increase with the log."""
+
+    id: int
+    time_ms: int
+    actor: str
+    is_person: bool
+    action: str
+    target: str
+    detail: str
+    affected: tuple[Affected, ...]
+    admins_only: bool

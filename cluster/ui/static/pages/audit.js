@@ -1,0 +1,89 @@
+/** The audit log: its page, and the entries of one job. */
+
+import { actionButton } from "../components/actions.js";
+import { field, filterForm } from "../components/forms.js";
+import { Card, empty, loaded, PageHeader } from "../components/layout.js";
+import { pager, table } from "../components/table.js";
+import { link, tags, timestamp } from "../components/values.js";
+import { get } from "../lib/api.js";
+import { plural } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { downloadLines } from "../lib/json.js";
+import { usePoll } from "../lib/polling.js";
+import { href } from "../lib/router.js";
+
+/** @typedef {Record<string, string | undefined>} Filter */
+
+/**
+ * Reads on until it has `wanted` entries, because a page of the API may be empty.
+ * @param {Filter} filter
+ * @param {number} wanted
+ */
+async function search(filter, wanted) {
+  /** @type {Api.AuditEntry[]} */
+  const entries = [];
+  /** @type {string | null | undefined} */
+  let cursor = filter.cursor;
+  do {
+    const limit = Math.min(wanted - entries.length, 1000);
+    /** @type {Api.AuditPage} */
+    const page = await get("v1/audit", { ...filter, cursor, limit });
+    entries.push(...page.entries);
+    cursor = page.cursor;
+  } while (cursor && entries.length < wanted);
+  return { entries, cursor };
+}
+
+/** @param {import("../lib/router.js").Route} route */
+export function AuditPage({ query }) {
+  const { actor, action, target, queue, job, at_after, at_before, cursor } = query;
+  const filter = { actor, action, target, queue, job, at_after, at_before };
+  const polled = usePoll(() => search({ ...filter, cursor }, 100), [href("", "", query)], 10_000);
+  async function download() {
+    const { entries } = await search(filter, Number.POSITIVE_INFINITY);
+    downloadLines(entries, "audit.jsonl");
+    return "Exported the matching entries.";
+  }
+  const time = { placeholder: "2030-01-31T08:00:00Z" };
+  return html`
+    <${PageHeader} title="Audit log" />
+    ${filterForm([
+      field("Actor", "actor", actor),
+      field("Action", "action", action, { placeholder: "cancel" }),
+      field("Target", "target", target),
+      field("Queue", "queue", queue),
+      field("Job", "job", job),
+      field("From", "at_after", at_after, time),
+      field("Before", "at_before", at_before, time),
+    ])}
+    <${Card} title="Entries" aside=${actionButton("Export", "the matching entries", download)}>
+      ${loaded(polled, (page) => [entryTable(page.entries), pager(page.cursor)])}
+    <//>`;
+}
+
+/** Shows nothing if the job has no entries. @param {{job: string}} props */
+export function JobAudit({ job }) {
+  const { data } = usePoll(() => search({ job }, 10), [job], 10_000);
+  if (!data?.entries.length) return null;
+  const all = html`<a href=${href("audit", "", { job })}>All entries</a>`;
+  return html`<${Card} title="Audit log" aside=${all}>${entryTable(data.entries)}<//>`;
+}
+
+/** @param {Api.AuditEntry[]} entries */
+function entryTable(entries) {
+  if (!entries.length) return empty("No entries");
+  return table("Audit log", entries, (entry) => entry.entry_id, [
+    { title: "Time", cell: (entry) => timestamp(entry.at) },
+    { title: "Actor", cell: (entry) => entry.actor || "Anonymous" },
+    { title: "Action", cell: (entry) => html`<code>${entry.action}</code>` },
+    { title: "Target", cell: targetOf },
+    { title: "Queues", kind: "optional", cell: (entry) => tags(entry.queues) },
+    { title: "Detail", kind: "fill wrap muted below", cell: (entry) => entry.detail },
+  ]);
+}
+
+/** @param {Api.AuditEntry} entry */
+function targetOf({ target, job_ids: jobs }) {
+  if (jobs.length === 1) return link("jobs", jobs[0], target || jobs[0]);
+  return target || (jobs.length ? plural(jobs.length, "job") : null);
+}
