@@ -20,7 +20,12 @@ from msgspec.structs import replace
 from timeball.client import errors, messages
 from timeball.client.api.base import BaseClient, read_call
 from timeball.client.api.connection import is_local
-from timeball.client.messages import MAX_PAYLOAD_BYTES, MAX_STORED_BYTES, is_reference
+from timeball.client.messages import (
+    MAX_PAYLOAD_BYTES,
+    MAX_STORED_BYTES,
+    SMALL_VALUE_BYTES,
+    is_reference,
+)
 from timeball.client.store import copies, references
 from timeball.client.store.access import (
     Attempt,
@@ -48,6 +53,7 @@ Item = TypeVar("Item", bound=messages.Request)
 
 _MAX_REMEMBERED = 10_000
 MAX_SEARCH_MS = 3_600_000
+_MAX_INLINE_REQUEST_BYTES = messages.MAX_BODY_BYTES - SMALL_VALUE_BYTES
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
 _LIMITS: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
 """Replaces the client's time limit for the store; see `_limited`."""
@@ -186,13 +192,20 @@ class StoreCalls(BaseClient):
             for name in _VALUE_FIELDS
             if (value := getattr(item, name, None)) is not None
         }
-        changed = await self._move_values(fields, True, self._policy.now_ms() + self.timeout_ms)
+        # Only its own task reads a step's value, and few large ones would fill the execution.
+        is_step = (
+            isinstance(item, messages.CheckpointWrite)
+            and item.kind == "value"
+            and not item.reply_to
+        )
+        by_ms = self._policy.now_ms() + self.timeout_ms
+        changed = await self._move_values(fields, True, by_ms, is_step)
         if changed is None:
             return item
         return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
 
     async def _move_values(
-        self, fields: Mapping[str, msgspec.Raw], escapes: bool, by_ms: int
+        self, fields: Mapping[str, msgspec.Raw], escapes: bool, by_ms: int, is_private: bool = False
     ) -> dict[str, Any] | None:
         """Return the fields to send once all that they refer to is durable; None if unchanged."""
         found = Extraction(moves=False, escapes=escapes)
@@ -208,7 +221,9 @@ class StoreCalls(BaseClient):
             return None if changed == fields else changed
         store, info = usable
         self._max_request_ms = store.keep_ms // 2
-        found = Extraction(moves=True, escapes=escapes)
+        is_too_large = sum(map(len, fields.values())) > _MAX_INLINE_REQUEST_BYTES
+        inline_bytes = SMALL_VALUE_BYTES if is_private or is_too_large else store.inline_bytes
+        found = Extraction(moves=True, escapes=escapes, inline_bytes=inline_bytes)
         access = self._access(store, self._limits(by_ms))
         await self._warn_if_foreign(access, info)
         changed = await access.compute(partial(found.request, fields))
@@ -272,7 +287,8 @@ class StoreCalls(BaseClient):
         if is_test or (is_development and not self._lacks_store):
             info = await self._usable_info(by_ms)
             if info is not None and info.directory:
-                store = open_store(f"file://{quote(info.directory)}")
+                options = "" if is_test else "?inline=1MiB"
+                store = open_store(f"file://{quote(info.directory)}{options}")
             self._lacks_store = store is None and not is_test
         if store is not None and self._on_store is not None and not is_test:
             self._on_store(store)

@@ -8,7 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from timeball.client.messages import clip
+from timeball.client.messages import MAX_PAYLOAD_BYTES, SMALL_VALUE_BYTES, clip
 from timeball.client.store.backends import Backend, Bucket, Directory
 
 STORE_VARIABLE = "TIMEBALL_STORE"
@@ -29,6 +29,8 @@ class Store:
         self.name = name
         """Without the options, which may hold a secret."""
         self.keep_ms = _parse_keep(options.pop("keep", None))
+        self.inline_bytes = _parse_inline(options.pop("inline", "64KiB"))
+        """Larger values are moved to it."""
         self.backend: Backend
         if name and not (url.scheme or "://" in name or options):
             self.backend = Directory(Path(name).expanduser().absolute())
@@ -39,7 +41,7 @@ class Store:
         else:
             raise ValueError(
                 "a store is a directory, file:///PATH, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
-                "az://CONTAINER/PREFIX; a directory has no option except keep"
+                "az://CONTAINER/PREFIX; a directory has no options except keep and inline"
             )
 
 
@@ -52,6 +54,16 @@ def _parse_keep(text: str | None) -> int:
             f"keep must be at least 10s, such as 90m, 12h or 7d; got {clip(repr(text), 40)}"
         )
     return keep_ms
+
+
+def _parse_inline(text: str) -> int:
+    found = re.fullmatch(r"([0-9]{1,4})(KiB|MiB)", text)
+    size = 0 if found is None else int(found[1]) * 1_024 ** (1 if found[2] == "KiB" else 2)
+    if not SMALL_VALUE_BYTES <= size <= MAX_PAYLOAD_BYTES:
+        raise ValueError(
+            f"inline must be 64KiB to 1MiB, such as 256KiB; got {clip(repr(text), 40)}"
+        )
+    return size
 
 
 open_store = lru_cache(maxsize=16)(Store)

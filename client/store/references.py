@@ -2,7 +2,7 @@
 
 A request is taken apart without decoding or copying its values. A task's call keeps its name and
 its small arguments, so that routing, search and masks work as before. Which arguments are moved
-depends only on the arguments and the debounce setting, so a repeated submit has an equal payload.
+depends only on the arguments and the settings, so a repeated submit has an equal payload.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from msgspec import Raw
 
 from timeball.client.headers import is_call
 from timeball.client.messages import (
+    MAX_PAYLOAD_BYTES,
     SMALL_VALUE_BYTES,
     STORED_KEY,
     STORED_MARK,
@@ -30,6 +31,8 @@ _LITERAL = STORED_MARK + b"="
 """Starts a `$stored` that holds its value itself: data that would look like a reference."""
 _DIGEST_BYTES = 32
 _MIN_ARGUMENT_BYTES = 256
+_MAX_ARGUMENTS_BYTES = MAX_PAYLOAD_BYTES - 2 * SMALL_VALUE_BYTES
+"""Leaves room in a payload for the types, the headers and the names of its arguments."""
 _OBJECTS = ("job", "workflow", "schedule", "message")
 _LISTS = ("jobs", "items", "rows")
 
@@ -87,15 +90,19 @@ class Extraction:
     Args:
         moves: Whether large values are replaced. If not, they are only measured.
         escapes: Whether the payloads are the user's own, and have not been through a pass.
+        inline_bytes: The size up to which a value is not large.
     """
 
-    def __init__(self, *, moves: bool, escapes: bool) -> None:
+    def __init__(
+        self, *, moves: bool, escapes: bool, inline_bytes: int = SMALL_VALUE_BYTES
+    ) -> None:
         self.objects: dict[bytes, memoryview | None] = {}
         """What the request refers to, by hash; None if the reference was there before."""
         self.largest = ("", 0)
         """The field and the size of the largest value, if any is large."""
         self._moves = moves
         self._escapes = escapes
+        self._inline_bytes = inline_bytes
 
     def request(self, fields: Mapping[str, Raw]) -> dict[str, Any]:
         """Return the fields of a request, or of a job or report in it, for encoding."""
@@ -129,24 +136,29 @@ class Extraction:
             return self._value("payload", Raw(escaped(raw)) if self._escapes else raw, paths)
         call["args"] = self._arguments(args, paths)
         if "types" in call:
-            call["types"] = self._value("types", call["types"])
+            call["types"] = self._value(
+                "types", call["types"], None, len(call["types"]) > SMALL_VALUE_BYTES
+            )
         return call if self._moves else raw
 
-    def _arguments(self, args: Mapping[Any, Raw], paths: list[list[str]]) -> dict[Any, Any]:
-        """Move the largest arguments until the others are small together."""
+    def _arguments(
+        self, args: Mapping[Any, Raw], paths: list[list[str]], groups: int = 1
+    ) -> dict[Any, Any]:
+        """Move the largest arguments until the others fit, in a payload with `groups` of them."""
         changed: dict[Any, Any] = dict(args)
         if "call" in args and _is_django_call(call := fields_of(args["call"])):
-            positional = self._arguments(dict(enumerate(_items_of(call["args"]))), [])
-            named = self._arguments(fields_of(call["kwargs"]), [])
+            positional = self._arguments(dict(enumerate(_items_of(call["args"]))), [], 2)
+            named = self._arguments(fields_of(call["kwargs"]), [], 2)
             return changed | {"call": call | {"args": list(positional.values()), "kwargs": named}}
         left = sum(map(len, args.values()))
+        room = min(self._inline_bytes, _MAX_ARGUMENTS_BYTES // groups)
         for name, raw in sorted(args.items(), key=lambda item: (-len(item[1]), item[0])):
             # What debouncing compares must not depend on the other arguments.
             may_move = [name] not in paths and name != "$inputs" and len(raw) > _MIN_ARGUMENT_BYTES
-            is_moved = may_move and left > SMALL_VALUE_BYTES
+            is_moved = len(raw) > room or (may_move and left > room)
             inner = [path[1:] for path in paths if path[0] == name]
             changed[name] = self._value(f"args.{name}", raw, inner, is_moved)
-            left -= len(raw) if is_moved or len(raw) > SMALL_VALUE_BYTES else 0
+            left -= len(raw) if is_moved else 0
         return changed
 
     def _value(
@@ -157,7 +169,7 @@ class Extraction:
             if digest := target_of(_decode(raw))[0]:
                 self.objects.setdefault(digest, None)
             return raw
-        if len(raw) <= SMALL_VALUE_BYTES and not is_moved:
+        if len(raw) <= self._inline_bytes and not is_moved:
             return raw
         self.largest = max(self.largest, (field, len(raw)), key=lambda each: each[1])
         if not self._moves:

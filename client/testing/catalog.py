@@ -80,6 +80,11 @@ class Catalog:
             self._used.add((queue, task.name))
             self._new.append(task if task.queue == queue else task.with_options(queue=queue))
 
+    def known(self) -> list[Task[..., Any]]:
+        """Return the tasks that are listed or have been enqueued."""
+        listed = {(one.queue, one.name): one for named in self._listed.values() for one in named}
+        return list((self._seen | listed).values())
+
     def take_declarations(self) -> QueueDeclarations | None:
         """Return the declared queues of the tasks that have come into use since the last call."""
         new, self._new = self._new, []

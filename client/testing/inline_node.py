@@ -30,7 +30,9 @@ from timeball.client.messages import (
     Report,
     Success,
     Suspension,
+    TaskDeclarations,
 )
+from timeball.client.tasks.declarations import task_declarations
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
@@ -108,6 +110,9 @@ class InlineNode:
     async def send(self, send: Send, claim: bool) -> tuple[Reply | NoReply, Delivery | None]:
         """Send a request, and with `claim` then claim a due execution."""
         await self._declare_queues()
+        if send.path.startswith("/v1/tasks"):  # other tests need not pay for schemas
+            tasks = tuple(task_declarations(self._catalog.known()))
+            await self._client.declare_tasks(TaskDeclarations(tasks, force=True))
         reply = await self.cluster.way.send(send)
         await self._record()
         return reply, await self.claim() if claim else None

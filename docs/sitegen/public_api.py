@@ -69,6 +69,10 @@ PAGES = {
     "workflows": Page(
         "Workflows", {CLIENT: "Workflow Step SyncWorkflowRun WorkflowRun WorkflowFailed"}
     ),
+    "declared-tasks": Page(
+        "Declared tasks",
+        {MESSAGES: "TaskView TaskDefinition TaskLimit NewTaskJob TaskDeclarations DeclaredTask"},
+    ),
     "limits": Page("Limits", {CLIENT: "Limit LimitUse LimitView LimitWait"}),
     "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
     "notifications": Page(

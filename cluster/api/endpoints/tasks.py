@@ -89,7 +89,11 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     key = parse_idempotency_key(request, body.idempotency_key or None)
     call.require_access(body.queue)
     services.require_level(feature_levels.DECLARED_TASKS, "calling a task by its name")
-    task = await _find(call, request.parameters["task"], body.queue)
+    try:
+        task = _find(call, request.parameters["task"], body.queue)
+    except NotFound:
+        await services.confirm_current()  # a deposed leader may not know it
+        task = _find(call, request.parameters["task"], body.queue)
     job, warnings = job_of_call(task, body, key)
     if call.scope is not None:
         job = call.scope.confine(job, "", key)
@@ -101,16 +105,27 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     return pending.finish()
 
 
-async def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
-    """Raises NotFound, but only from current state."""
+@endpoints.post(
+    "/v1/tasks/{task}/preview",
+    summary="Get the job that a call of a declared task would create",
+    permission=permissions.SUBMIT,
+    kind="read",
+    body=messages.NewTaskJob,
+    replies={200: Reply(messages.NewJob, "The job, for a schedule, a message or a workflow.")},
+    problems=(Conflict,),
+)
+async def preview_task(call: ApiCall) -> messages.NewJob:
+    body: messages.NewTaskJob = call.body()
+    await call.wait_until_fresh()
+    call.require_access(body.queue)
+    task = _find(call, call.request.parameters["task"], body.queue)
+    return job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")[0]
 
-    def candidates() -> list[TaskDeclaration]:
-        named = call.services.state.declarations.tasks.named(name).values()
-        return [one for one in named if queue in (None, one.queue) and call.may_use(one.queue)]
 
-    if not candidates():
-        await call.services.confirm_current()
-    if not (found := candidates()):
+def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
+    named = call.services.state.declarations.tasks.named(name).values()
+    found = [one for one in named if queue in (None, one.queue) and call.may_use(one.queue)]
+    if not found:
         known = {
             one.name for one in call.services.state.declarations.tasks if call.may_use(one.queue)
         }

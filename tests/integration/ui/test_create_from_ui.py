@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from typing import Literal
 
 import pytest
 import pytest_asyncio
@@ -12,6 +13,7 @@ from timeball.client import (
     Client,
     Cron,
     Failure,
+    Limit,
     NewStep,
     Retry,
     Worker,
@@ -19,11 +21,14 @@ from timeball.client import (
     task,
 )
 from timeball.client.cli import main
+from timeball.client.messages import TaskDeclarations
+from timeball.client.tasks.declarations import task_declarations
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 ONCE = Retry(max_attempts=1)
 BIG = 2**63 + 1
+CARRIER = Limit("ui-carrier").per("speed")
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -99,6 +104,54 @@ async def test_user_can_run_a_task_once_with_its_own_options(tab, client, shared
             await expect(dialog.locator("datalist option[value='ui.refund']")).to_be_attached()
         finally:
             hold.set()
+
+
+async def test_a_declared_task_gets_a_form_from_its_schema(tab, client, shared_cluster):
+    @task(name="ui.ship", queue="ui-ships", retry=ONCE, sensitive=["card"], limits=[CARRIER])
+    def ship(
+        order: int,
+        card: str,
+        items: list[str],
+        speed: Literal["slow", "fast"] = "slow",
+        gift: bool = False,
+        note: str | None = None,
+    ):
+        """Ship an order."""
+
+    async def fill(items):
+        await dialog.get_by_label("Task", exact=True).fill("ui.ship")
+        await expect(dialog).to_contain_text("Ship an order.")
+        await dialog.get_by_label("order", exact=True).fill(str(BIG))
+        await dialog.get_by_label("card", exact=True).fill("secret-card")
+        await dialog.get_by_label("items", exact=True).fill(items)
+        await dialog.get_by_label("speed", exact=True).select_option("fast")
+
+    await client.declare_tasks(TaskDeclarations(tuple(task_declarations([ship]))))
+    await shared_cluster.caught_up()
+    dialog = tab.page.get_by_role("dialog")
+    await tab.go("executions")
+    await tab.click("Run a task")
+    await fill("[1]")
+    await expect(dialog.get_by_label("card", exact=True)).to_have_attribute("type", "password")
+    await tab.click("Submit job")
+    await expect(dialog).to_contain_text("args.items.0")
+    assert await tab.serious_findings() == []
+    await tab.page.screenshot(path="/tmp/catalog-form.png")
+    await fill('["tea"]')
+    await tab.click("Submit job")
+    await tab.shows("Submitted a new job.")
+    await tab.go("schedules")
+    await tab.click("New schedule")
+    await dialog.get_by_label("Name", exact=True).fill("ui.shipping")
+    await fill('["tea"]')
+    await tab.click("Create schedule")
+    await tab.shows("Created schedule ui.shipping.")
+    tab.allow_failed_requests("400")
+    args = {"order": BIG, "card": "secret-card", "items": ["tea"], "speed": "fast"}
+    recurring, once = await jobs_in(client, "ui-ships")
+    for job in (recurring, once):
+        assert (job.payload["args"], job.retry, job.limits[0].key) == (args, ONCE, "fast")
+        await client.cancel(job.job_id)
 
 
 async def test_user_can_edit_arguments_without_seeing_sensitive_ones(tab, client, shared_cluster):

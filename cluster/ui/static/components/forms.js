@@ -34,7 +34,7 @@ export function field(label, name, value, { hint, ...attributes } = {}) {
   </div>`;
 }
 
-/** @typedef {{hint: string, rows: number, object: boolean}} JsonOptions */
+/** @typedef {{hint: string, rows: number, object: boolean, optional?: boolean}} JsonOptions */
 
 /**
  * @param {string} text
@@ -50,13 +50,13 @@ function jsonProblem(text, object) {
 }
 
 /** @param {JsonOptions & {label: string, name: string, text: string}} props */
-function JsonField({ label, name, text, hint, rows, object }) {
+function JsonField({ label, name, text, hint, rows, object, optional }) {
   const [problem, setProblem] = useState("");
   const areaOf = (/** @type {Event} */ event) => /** @type {HTMLTextAreaElement} */ (event.target);
   /** @param {Event} event */
   function onInput(event) {
     const area = areaOf(event);
-    area.setCustomValidity(jsonProblem(area.value, object));
+    area.setCustomValidity(optional && !area.value ? "" : jsonProblem(area.value, object));
     if (problem) setProblem(area.validationMessage);
   }
   /** @param {Event} event */
@@ -72,7 +72,7 @@ function JsonField({ label, name, text, hint, rows, object }) {
       <span>${label}</span>
       <textarea name=${name} class="mono" rows=${rows} defaultValue=${text} aria-label=${label}
         aria-invalid=${Boolean(problem)} aria-describedby="hint-${name}" autocapitalize="off"
-        spellcheck=${false} onInput=${onInput} onInvalid=${onInvalid}></textarea>
+        spellcheck=${false} required=${!optional} onInput=${onInput} onInvalid=${onInvalid}></textarea>
     </label>
     <small id="hint-${name}" class=${problem ? "problem bad" : null} aria-live="polite">${problem || hint}</small>
   </div>`;

@@ -2,7 +2,8 @@
 
 Version 1 lacks an argument that version 3 requires. Clients of all versions submit pinned runs with
 children, and an operator drains, resumes and moves versions. Once the faults have ended, each
-version has a worker, and every job must end without having failed for its arguments.
+version has a worker, and every job must end without having failed for its arguments. The client
+also calls the task by its name, which must follow one version's declaration as a whole.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+import msgspec
+
 from support.sim.clients.base import DEPLOYED, Environment
 from support.sim.clients.real_client import real_client, urls_of
 from support.sim.clients.task_programs import SUSPENDING_MS
@@ -22,6 +25,7 @@ from support.sim.node import Place
 from timeball.client import App, Retry, current_execution
 from timeball.client.errors import (
     Conflict,
+    InvalidRequest,
     NotCaughtUp,
     NotFound,
     OutcomeUnknown,
@@ -29,9 +33,11 @@ from timeball.client.errors import (
     StorageFull,
     Unavailable,
 )
+from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Outcome
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.declarations import TaskDeclaration
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 VERSIONS = ("1", "2", "3")
@@ -64,7 +70,8 @@ def make_app(version: str, workload: DeployWorkload) -> App:
         await work(number, sleep_ms)
 
     function = {"1": without_note, "2": with_any_note, "3": with_note}[version]
-    app.task(name="order", pinned=True)(function)
+    sensitive = [] if version == "1" else ["note"]
+    app.task(name="order", pinned=True, tags=[version], sensitive=sensitive)(function)
 
     @app.task(name="child")
     async def child(number: int, called_by: str) -> None:
@@ -100,6 +107,8 @@ class DeployWorkload:
         self._declines: defaultdict[int, dict[int, str]] = defaultdict(dict)
         """By job, the version that declined each token."""
         self._terms: set[int] = set()
+        self._declared: TaskDeclaration | None = None
+        self._declared_s = 0.0
 
     def start(self) -> list[DeployWorkload | WorkerHost]:
         """Return the clients that must end before the final checks."""
@@ -125,12 +134,33 @@ class DeployWorkload:
             return
         self._index, self._state = index, state
         self._terms.add(term)
+        self._follow_declaration(state.declarations.tasks.named("order").get(DEPLOYED))
         for one in applied.touched:
             if isinstance(one, Execution) and one.job.queue == DEPLOYED:
                 self._follow(one)
 
+    def _follow_declaration(self, new: TaskDeclaration | None) -> None:
+        old, now_s = self._declared, self.around.loop.time()
+        if old is not None and new is None:
+            self.around.violated("declared_task_lost: the task is no longer declared")
+        if new is None or new == old:
+            return
+        self.counts["task declarations"] += 1
+        if old and new.fingerprint in old.superseded and now_s - self._declared_s < HOLD_S / 2:
+            self.around.violated("declared_task_undone: an older worker has undone a declaration")
+        self._declared, self._declared_s = new, now_s
+
+    def _check_call(self, job: Job) -> None:
+        """Only version 2 takes a call with and without `note`."""
+        payload, (version,) = msgspec.msgpack.decode(job.payload), job.options.tags
+        has_note, is_marked = "note" in payload["args"], payload.get("sensitive") == ["note"]
+        if version == ("1" if has_note else "3") or (has_note and not is_marked):
+            self.around.violated(f"declared_task_call: job {job.id} does not fit version {version}")
+
     def _follow(self, execution: Execution) -> None:
         job, violated = execution.job.id, self.around.violated
+        if execution.job.options.task == "order":
+            self._check_call(execution.job)
         has_ended = execution.state in TERMINAL
         (self._unfinished.discard if has_ended else self._unfinished.add)(job)
         listed = self._state.durable.pinned.get(execution.version, {}).get(DEPLOYED, ())
@@ -170,6 +200,13 @@ class DeployWorkload:
     async def _submit(self, number: int) -> None:
         version, sleep_ms = self.rng.choice(VERSIONS), self.rng.choice([1, SUSPENDING_MS])
         note = {} if version == "1" else {"note": "new"}
+        if self._submitted and self.rng.random() < 0.4:
+            with contextlib.suppress(InvalidRequest):  # another version is declared
+                args = {"number": number, "sleep_ms": sleep_ms, **note}
+                created = await self._client.enqueue_task("order", args)
+                self._submitted.append((number, created.execution_id))
+                self.counts["tasks called by name"] += 1
+            return
         order = self.apps[version].tasks["order"].with_options(limits=self.around.limit_uses())
         job = await order.submit(self._client, number, sleep_ms, **note)
         self._submitted.append((number, job.execution_id))

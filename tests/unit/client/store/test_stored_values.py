@@ -38,6 +38,7 @@ from timeball.client.store import copies as stored_copies
 from timeball.client.store import objects
 from timeball.client.store.access import Limits
 from timeball.client.store.objects import Store
+from timeball.client.store.references import Extraction, fields_of
 from timeball.client.store.sweep import Sweep
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 from timeball.cluster.state.schema.operations import Lead
@@ -173,10 +174,11 @@ def test_a_value_above_the_upper_limit_is_refused():
     [
         *("ftp://host/path", "s3://", "s3://me:secret@bucket", "s3:/bucket", "bogus:thing"),
         *("file:///x?keep=1s", "file:x", "/x/y?keep=soon", "/x/y?kep=7d"),
+        *("/x/y?inline=1KiB", "/x/y?inline=2MiB", "/x/y?inline=70000"),
     ],
 )
 def test_an_invalid_store_is_refused(setting):
-    with pytest.raises(ValueError, match=r"a store is|keep must be") as raised:
+    with pytest.raises(ValueError, match=r"a store is|(keep|inline) must be") as raised:
         App("shop", store=setting)
     assert "secret" not in str(raised.value)
 
@@ -598,3 +600,13 @@ async def test_a_reference_survives_an_edit_of_the_json_form_of_its_job(store):
         positional += ["x" * 200] * 400  # too short to be moved
         with pytest.raises(InvalidRequest, match="send the stored value itself"):
             await client.update_job(updated.job_id, payload=shown)
+
+
+@pytest.mark.parametrize(("inline", "moved"), [("64KiB", "abc"), ("256KiB", "bc"), ("1MiB", "c")])
+def test_the_setting_inline_decides_which_values_move(tmp_path, inline, moved):
+    args = {"a": "a" * 70_000, "b": "b" * 400_000, "c": "c" * 600_000}
+    body = msgspec.msgpack.encode({"payload": {"task": "t", "args": args}, "result": args["b"]})
+    size = Store(f"{tmp_path}?inline={inline}").inline_bytes
+    sent = Extraction(moves=True, escapes=True, inline_bytes=size).request(fields_of(body))
+    assert [name for name, one in sent["payload"]["args"].items() if is_reference(one)] == [*moved]
+    assert is_reference(sent["result"]) == ("b" in moved)

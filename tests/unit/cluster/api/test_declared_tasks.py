@@ -19,7 +19,7 @@ from timeball.client.api.current import working_with
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.messages import Batch, NewJob, TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
-from timeball.client.testing import VirtualCluster
+from timeball.client.testing import ImmediateCluster, VirtualCluster
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 from timeball.cluster.state.schema.operations import DeclareTask, SetBudget
@@ -310,3 +310,9 @@ async def test_a_worker_declares_its_tasks_without_their_secret_defaults(caplog)
         created = await client.enqueue_task("charge", ARGS)
         assert (await client.wait(created.execution_id)).result == "acme"
     assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+def test_an_inline_cluster_knows_its_tasks():
+    with ImmediateCluster(tasks=[charge_task()]) as cluster:
+        client = cluster.client()
+        assert client.wait(client.enqueue_task("charge", ARGS).execution_id).result == "acme"

@@ -16,7 +16,8 @@ export function createDialog() {
   /** @param {Record<string, string>} values */
   async function submit(values) {
     const name = values.name.trim();
-    const job = { ...(await jobOf(values)), schedule: buildSchedule(values) };
+    // A task's debounce merges only its enqueues.
+    const job = { ...(await jobOf(values)), debounce: undefined, schedule: buildSchedule(values) };
     /** @type {Api.JobChanged} */
     const created = await send("PUT", path`v1/jobs/by-name/${name}`, job, {
       "If-None-Match": "*",

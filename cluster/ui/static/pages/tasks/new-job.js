@@ -3,7 +3,7 @@
 import { formDialog } from "../../components/actions.js";
 import { field, jsonField } from "../../components/forms.js";
 import { notice } from "../../components/layout.js";
-import { get, messageOf, path, sendingOnce } from "../../lib/api.js";
+import { get, messageOf, path, send, sendingOnce } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
@@ -14,13 +14,25 @@ import { useEffect, useState } from "../../vendor/preact-hooks.js";
 import { newMessageId } from "../executions/messages.js";
 import { OWNER_TAG } from "../schedules/controls.js";
 import { djangoCall, maskedArguments, sensitiveNames } from "./arguments.js";
+import { argumentFields, enteredArguments } from "./schema-form.js";
 
 const TYPING_PAUSE_MS = 250;
 /** The tag by which Django finds one job's result. */
 const RESULT_TAG = "django:";
 
 /**
- * Finds the newest job of a task. Its options are the only record of those in the task's code.
+ * Returns the declarations of a task that can be called by its name.
+ * @param {string} task
+ * @returns {Promise<Api.TaskView[]>}
+ */
+async function declarationsOf(task) {
+  /** @type {Api.TaskList} */
+  const { tasks } = await get("v1/tasks", { task });
+  return tasks.filter((one) => !one.definition.refusal);
+}
+
+/**
+ * Finds the newest job of a task. If the task is not declared, nothing else shows its options.
  * @param {string} task
  * @returns {Promise<Api.JobView | undefined>}
  */
@@ -76,8 +88,13 @@ function inFormOf(job, values) {
  * Returns the job that `TaskFields` describe. The user may submit before its options are shown.
  * @param {Record<string, string>} values
  */
-export async function jobOf({ task: typed, queue, args, options, edited }) {
-  const task = typed.trim();
+export async function jobOf(values) {
+  const { queue, args, options, edited } = values;
+  const task = values.task.trim();
+  if (values.declared) return jobOfDeclared(values);
+  if ((await declarationsOf(task)).some((one) => one.queue === queue.trim())) {
+    throw new Error("The task's own fields were not loaded yet: fill them in, and submit again.");
+  }
   const earlier = await earlierJob(task);
   const sensitive = sensitiveNames(earlier?.payload);
   return {
@@ -89,6 +106,24 @@ export async function jobOf({ task: typed, queue, args, options, edited }) {
       ...(sensitive.length && { sensitive }),
     },
   };
+}
+
+/**
+ * Returns the call that `TaskFields` describe for a declared task.
+ * @param {Record<string, string>} values
+ */
+function callOf(values) {
+  const args = enteredArguments(JSON.parse(values.declared), values);
+  return { ...parseVerbatim(values.options), queue: values.queue.trim(), args };
+}
+
+/**
+ * Returns the job that the node makes of such a call, for a schedule or a message.
+ * @param {Record<string, string>} values
+ * @returns {Promise<Api.NewJob>}
+ */
+function jobOfDeclared(values) {
+  return send("POST", path`v1/tasks/${values.task.trim()}/preview`, callOf(values));
 }
 
 /**
@@ -114,15 +149,15 @@ function suggestions(id, names) {
 }
 
 /** @param {string} task */
-function useEarlierJob(task) {
-  /** @typedef {{task?: string, job?: Api.JobView, problem?: string}} Found */
+function useTask(task) {
+  /** @typedef {{task?: string, job?: Api.JobView, declared?: Api.TaskView[], problem?: string}} Found */
   const [found, setFound] = useState(/** @type {Found} */ ({}));
   useEffect(() => {
     let current = Boolean(task);
     const timer = setTimeout(async () => {
       if (!current) return;
-      const result = await earlierJob(task).then(
-        (job) => ({ job }),
+      const result = await Promise.all([earlierJob(task), declarationsOf(task)]).then(
+        ([job, declared]) => ({ job, declared }),
         (error) => ({ problem: messageOf(error) }),
       );
       if (current) setFound({ task, ...result });
@@ -135,18 +170,54 @@ function useEarlierJob(task) {
   return found.task === task ? found : {};
 }
 
+/**
+ * @param {string} key
+ * @param {Api.TaskDefinition} definition
+ */
+function declaredFields(key, definition) {
+  const computed = definition.limits?.filter((one) => one.computed) ?? [];
+  const limits = computed.map(({ name }) => ({ name, key: "", cost: 1 }));
+  const warnings = [
+    limits.length > 0 &&
+      "Its code computes the key or the cost of a limit: enter them under Options.",
+    definition.has_hooks && "Its before_enqueue hooks and create middleware will not run.",
+  ];
+  const example = toJson(limits.length ? { limits } : { priority: 9, idempotency_key: "once" });
+  return html`<div class="stack" key=${key}>
+    <input type="hidden" name="declared" value=${JSON.stringify(definition)} />
+    ${definition.description && html`<p class="muted">${definition.description}</p>`}
+    ${argumentFields(definition)}
+    ${warnings.map((text) => text && notice("warning", text))}
+    <details class="field" open=${limits.length > 0}>
+      <summary>Options</summary>
+      ${jsonField("Job options", "options", "{}", {
+        object: true,
+        rows: 3,
+        hint: `The options in its code apply. JSON replaces some, such as ${example}.`,
+      })}
+    </details>
+  </div>`;
+}
+
 export function TaskFields() {
   const [task, setTask] = useState("");
   const [typedQueue, setQueue] = useState(/** @type {string | null} */ (null));
   const [editedFor, setEditedFor] = useState(/** @type {string | null} */ (null));
   /** @type {import("../../lib/polling.js").Polled<Api.WorkerList>} */
   const { data: list } = usePoll(() => get("v1/workers", { limit: 1_000 }), [], 5_000);
-  const { task: found, job, problem } = useEarlierJob(task);
+  /** @type {import("../../lib/polling.js").Polled<Api.TaskList>} */
+  const { data: catalog } = usePoll(() => get("v1/tasks", { limit: 1_000 }), [], 60_000);
+  const { task: found, job, declared = [], problem } = useTask(task);
   const workers = list?.workers ?? [];
   const served = [
     ...new Set(workers.flatMap((one) => (one.tasks.includes(task) ? one.queues : []))),
   ];
-  const queue = typedQueue ?? job?.queue ?? (found && served.length === 1 ? served[0] : "");
+  const queue =
+    typedQueue ??
+    declared[0]?.queue ??
+    job?.queue ??
+    (found && served.length === 1 ? served[0] : "");
+  const definition = declared.find((one) => one.queue === queue.trim())?.definition;
   const earlierArguments = job && maskedArguments(job.payload);
   const names = isObject(earlierArguments) ? Object.keys(earlierArguments).join(", ") : "";
   const textOf = (/** @type {Event} */ event) =>
@@ -155,6 +226,23 @@ export function TaskFields() {
   const origin = job
     ? `The options are those of its latest job, ${job.job_id}: ${plural(job.retry.max_attempts ?? 0, "attempt")}.`
     : "No earlier job shows this task's options. Those in its code, such as max_attempts, will not apply unless you enter them.";
+  const undeclaredFields = html`${jsonField("Arguments", "args", "{}", {
+    object: true,
+    rows: 4,
+    hint: names ? `JSON. Its latest job had: ${names}.` : 'JSON, such as {"order": 1042}.',
+  })}
+    ${found && !edited && (problem ? notice("warning", problem) : notice(job ? "info" : "warning", origin))}
+    <details class="field" onInput=${() => setEditedFor(task)}>
+      <summary>Options</summary>
+      <input type="hidden" name="edited" value=${edited ? "yes" : ""} />
+      <div key=${task}>
+        ${jsonField("Job options", "options", toJson(optionsOf(job), 2), {
+          object: true,
+          rows: 8,
+          hint: 'JSON, such as {"retry": {"max_attempts": 1}, "timeout_ms": 60000}.',
+        })}
+      </div>
+    </details>`;
   return html`<div class="stack">
     <div class="pair">
       ${field("Task", "task", "", {
@@ -170,34 +258,18 @@ export function TaskFields() {
         onInput: (/** @type {Event} */ event) => setQueue(textOf(event)),
       })}
     </div>
-    ${suggestions(
-      "tasks",
-      workers.flatMap((one) => one.tasks),
-    )}
+    ${suggestions("tasks", [
+      ...workers.flatMap((one) => one.tasks),
+      ...(catalog?.tasks ?? []).map((one) => one.name),
+    ])}
     ${suggestions("queues", served.length ? served : workers.flatMap((one) => one.queues))}
     ${found && missingWorker(list, task, queue.trim())}
-    ${jsonField("Arguments", "args", "{}", {
-      object: true,
-      rows: 4,
-      hint: names ? `JSON. Its latest job had: ${names}.` : 'JSON, such as {"order": 1042}.',
-    })}
-    ${found && !edited && (problem ? notice("warning", problem) : notice(job ? "info" : "warning", origin))}
-    <details class="field" onInput=${() => setEditedFor(task)}>
-      <summary>Options</summary>
-      <input type="hidden" name="edited" value=${edited ? "yes" : ""} />
-      <div key=${task}>
-        ${jsonField("Job options", "options", toJson(optionsOf(job), 2), {
-          object: true,
-          rows: 8,
-          hint: 'JSON, such as {"retry": {"max_attempts": 1}, "timeout_ms": 60000}.',
-        })}
-      </div>
-    </details>
+    ${definition ? declaredFields(`${queue}/${task}`, definition) : undeclaredFields}
   </div>`;
 }
 
 export function runTaskDialog() {
-  const send = sendingOnce();
+  const sendOnce = sendingOnce();
   const messageId = newMessageId();
   /** @param {Record<string, string>} values */
   async function sendOrStart(values) {
@@ -205,7 +277,7 @@ export function runTaskDialog() {
     if (!idempotency_key || !name) throw new Error("Enter both a key and a message name.");
     const message = { idempotency_key, name, value: parseVerbatim(value), message_id: messageId };
     /** @type {Api.MessageSent} */
-    const sent = await send("POST", "v1/messages", { ...message, job: await jobOf(values) });
+    const sent = await sendOnce("POST", "v1/messages", { ...message, job: await jobOf(values) });
     navigate(href("executions", sent.execution_id));
     return sent.job?.merged ? "Sent the message to the key's job." : "Submitted a new job.";
   }
@@ -213,7 +285,9 @@ export function runTaskDialog() {
   async function submit(values) {
     if (values.key || values.message) return sendOrStart(values);
     /** @type {Api.JobCreated} */
-    const created = await send("POST", "v1/jobs", await jobOf(values));
+    const created = values.declared
+      ? await sendOnce("POST", path`v1/tasks/${values.task.trim()}/jobs`, callOf(values))
+      : await sendOnce("POST", "v1/jobs", await jobOf(values));
     navigate(href("executions", created.execution_id));
     return "Submitted a new job.";
   }
@@ -224,7 +298,7 @@ export function runTaskDialog() {
         <summary>Send or start</summary>
         <p>The message goes to the unfinished job that has this key, or else to a new one.</p>
         <div class="pair">${field("Key", "key", "")} ${field("Message name", "message", "")}</div>
-        ${jsonField("Message value", "message_value", "null", { rows: 3, object: false })}
+        ${jsonField("Message value", "message_value", "null", { rows: 3, object: false, hint: "JSON." })}
       </details>`,
   );
 }
