@@ -235,6 +235,7 @@ ENDS_AT_A_VIOLATION = (
     lambda self: self.done or bool(self._consensus_checker.violations),
 )
 BATCHES = Scenario(4, patches=[(batches, "MEAN_PAUSE_S", 0.2), ENDS_AT_A_VIOLATION], batches=True)
+AUDIT = Scenario(3, audit=True)
 DEPLOYS = Scenario(8, patches=[(deploys, "MEAN_PAUSE_S", 0.5), ENDS_AT_A_VIOLATION], deploys=True)
 STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
 STORE = Scenario(
@@ -320,6 +321,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "lost-batch-uses-every-attempt": (BATCHES, {"batch_blame"}),
     "failed-call-fails-every-job": (BATCHES, {"batch_blame"}),
     "batch-mixes-keys": (BATCHES, {"batch_call"}),
+    "repeated-cancel-is-audited": (AUDIT, {"audit_twice"}),
+    "cancel-is-not-audited": (AUDIT, {"audit_lost"}),
     "misfit-is-not-declined": (DEPLOYS, {"declined_fails"}),
     "declined-job-returns-to-its-code": (DEPLOYS, {"declined_spins"}),
     "child-has-no-version": (DEPLOYS, {"pinned"}),

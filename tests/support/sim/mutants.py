@@ -14,6 +14,7 @@ from mutants.dispatch import batch_rules, deploy_rules, task_rules, timetable_ru
 from mutants.mutant import Mutant
 from mutants.raft import change_rules, flow_rules
 from mutants.state import (
+    audit_rules,
     debounce_rules,
     idempotency_rules,
     lifecycle_rules,
@@ -44,6 +45,8 @@ _OTHERS = (
     "holder-blocks-its-children",
     "progress-renews-nothing",
     "last-progress-is-dropped",
+    "repeated-cancel-is-audited",
+    "cancel-is-not-audited",
     "misfit-is-not-declined",
     "declined-job-returns-to-its-code",
     "child-has-no-version",
@@ -64,6 +67,7 @@ BY_NAME: dict[str, Mutant] = {
         *outbox_rules.RULES,
         *task_rules.RULES,
         *batch_rules.RULES,
+        *audit_rules.RULES,
         *deploy_rules.RULES,
         *workflow_rules.RULES,
     )

@@ -37,6 +37,7 @@ FEATURES = {
     "store": 1,
     "deploys": 2,
     "batches": 2,
+    "audit": 0,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
 EARLY_PAUSES = "early_pauses"
@@ -46,7 +47,7 @@ _WORK = 350_000
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
-_BROKEN_BY_LEAP |= {"batches", "deploys", "tellers"}
+_BROKEN_BY_LEAP |= {"audit", "batches", "deploys", "tellers"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -95,6 +96,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real workers use an object store, and clean it up."""
     deploys: bool = False
     """Whether real workers of several versions decline jobs, and run pinned ones."""
+    audit: bool = False
+    """Whether an operator acts on jobs, and checks the audit log."""
     batches: bool = False
     """Whether real workers run a batch task, and other jobs have batches."""
     archive: bool = False
@@ -169,6 +172,7 @@ def plan(
         store="store" in on,
         deploys="deploys" in on,
         batches="batches" in on,
+        audit="audit" in on,
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,

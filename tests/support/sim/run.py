@@ -27,6 +27,7 @@ from support.sim.checks.witness import Witness, logged_bugs
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
+from support.sim.clients.audit import AuditWorkload
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.batches import BatchWorkload
 from support.sim.clients.debounce import Debouncer
@@ -166,6 +167,7 @@ class Simulation:
         self.tellers = TellerWorkload(self._around, plan.seed, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
+        self.audit = AuditWorkload(self._around, plan.seed, self.places.values())
         self.batches = BatchWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
@@ -271,6 +273,8 @@ class Simulation:
             self._submitters += self.stored.start()
         for is_on, workload in [(plan.deploys, self.deploys), (plan.batches, self.batches)]:
             self._submitters += workload.start() if is_on else []
+        if plan.audit:
+            self._submitters += self.audit.start()
         if plan.notifications:
             self._submitters.append(Subscriber(*self._parts("subscriber")))
         if plan.searches:

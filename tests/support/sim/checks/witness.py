@@ -41,6 +41,7 @@ class Witness(Observer):
         self._run.history.applied(index, state, applied)
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)
+        self._run.audit.applied(state)
         self._run.batches.applied(index, state, applied)
         self._run.deploys.applied(index, term, state, applied)
         self._run.tellers.checker.applied(index, state, applied)

@@ -55,6 +55,7 @@ DURABLE = "durable"
 TELLERS = "tellers"
 STORED = "stored"
 DEPLOYED = "deployed"
+AUDITED = "audited"
 BATCHED = "batched"
 LIMITED = "limited"
 NOTIFIED = "notifications"
@@ -68,6 +69,7 @@ SEPARATE = (
     DURABLE,
     STORED,
     DEPLOYED,
+    AUDITED,
     BATCHED,
     LIMITED,
     NOTIFIED,

@@ -1,0 +1,93 @@
+"""An operator who pauses, resumes and cancels jobs, and then reads the audit log.
+
+The log must have each acknowledged action once, and any other at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Iterable
+
+from support.sim.clients.base import AUDITED, Environment
+from support.sim.clients.real_client import real_client, urls_of
+from support.sim.loop import Process
+from support.sim.node import Place
+from timeball.client import After
+from timeball.client.errors import (
+    NotCaughtUp,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    StorageFull,
+    Unavailable,
+)
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import AUDIT_LOG
+
+MEAN_PAUSE_S = 1.0
+_LARGEST_ENTRY = 50_000
+_TEMPORARY = (NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable)
+
+
+class AuditWorkload:
+    """The operator, and the check of the log."""
+
+    name = "audit"
+
+    def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
+        self.around = around
+        self.rng = random.Random(f"{seed}/audit")
+        self.ended = asyncio.Event()
+        self._urls = urls_of(places)
+        self._level = 0
+        self._was_full = False
+        self._acknowledged: set[tuple[str, str]] = set()
+
+    def start(self) -> list[AuditWorkload]:
+        """Return the clients that must end before the final checks."""
+        process = Process(self.around.loop, self.name)
+        self._client = real_client(self.around, self._urls, self.name, process, self.rng)
+        process.start(self._run())
+        return [self]
+
+    def applied(self, state: StateMachine) -> None:
+        """Note whether a small memory budget may have removed entries."""
+        self._level = max(self._level, state.level)
+        self._was_full |= state.audit.size + _LARGEST_ENTRY > state.memory.limit // 32
+
+    async def _run(self) -> None:
+        around = self.around
+        while around.true_ms() < around.ends_ms:
+            with contextlib.suppress(*_TEMPORARY, NotFound):
+                if self._level >= AUDIT_LOG:
+                    await self._act()
+            await asyncio.sleep(self.rng.uniform(0, 2 * MEAN_PAUSE_S))
+        while not around.honest:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        while self._level >= AUDIT_LOG:
+            with contextlib.suppress(*_TEMPORARY):
+                await self._check()
+                break
+            await asyncio.sleep(0.5)
+        self.ended.set()
+
+    async def _act(self) -> None:
+        client = self._client
+        job = await client.create(queue=AUDITED, schedule=After(86_400_000))
+        await client.pause_execution(job.execution_id)
+        self._acknowledged.add(("pauseExecution", job.job_id))
+        for _ in range(2):  # the second changes nothing
+            await client.cancel(job.job_id)
+            self._acknowledged.add(("cancelJob", job.job_id))
+
+    async def _check(self) -> None:
+        entries = self._client.audit_log(queue=AUDITED, consistency="strong")
+        found = Counter([(one.action, one.job_ids[0]) async for one in entries])
+        self.around.history.counts["audit entries"] += len(found)
+        if repeated := [action for action, count in found.items() if count > 1]:
+            self.around.violated(f"audit_twice: {repeated[:3]} are in the log more than once")
+        if not self._was_full and (missing := sorted(self._acknowledged - set(found))):
+            self.around.violated(f"audit_lost: {missing[:3]} are not in the log")
