@@ -136,7 +136,6 @@ async def test_a_declared_task_gets_a_form_from_its_schema(tab, client, shared_c
     await tab.click("Submit job")
     await expect(dialog).to_contain_text("args.items.0")
     assert await tab.serious_findings() == []
-    await tab.page.screenshot(path="/tmp/catalog-form.png")
     await fill('["tea"]')
     await tab.click("Submit job")
     await tab.shows("Submitted a new job.")
