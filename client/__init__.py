@@ -38,6 +38,7 @@ from timeball.client.messages import ApiKeyRole as ApiKeyRole
 from timeball.client.messages import ApiKeyView as ApiKeyView
 from timeball.client.messages import At as At
 from timeball.client.messages import AtRule as AtRule
+from timeball.client.messages import AuditEntry as AuditEntry
 from timeball.client.messages import Batch as Batch
 from timeball.client.messages import BulkAction as BulkAction
 from timeball.client.messages import BulkPreview as BulkPreview
