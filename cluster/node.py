@@ -142,11 +142,20 @@ class Node:
             forward=partial(self.forwarder.forward, write=True),
         )
         auth = settings.auth
+        sign_on = self.signing_keys = None
+        if auth is not None and auth.sso is not None:  # `jwt` imports `cryptography`
+            from timeball.cluster.api.auth.sign_on import SignOn
+            from timeball.cluster.api.auth.signing_keys import SigningKeys
+
+            self.signing_keys = SigningKeys(settings)
+            group.roster.health.sources.append(self.signing_keys.problems)
+            sign_on = SignOn(auth.sso, self.signing_keys, services.now_ms)
+        check = None if auth is None else Authenticator(auth.keys, group.services, sign_on).check
         responses = BufferPool(memory.responses)
         self.application = ApiApplication(
             [
                 *all_routes(services),
-                *ui_routes(requires_key=auth is not None),
+                *ui_routes(requires_key=auth is not None, sign_on=sign_on is not None),
             ],
             GroupAccess(
                 serving=lambda: group.serving,
@@ -155,7 +164,7 @@ class Node:
                 forwarder=self.forwarder,
             ),
             origins=_origin_policy(settings, group.roster, self.me),
-            before_handler=None if auth is None else Authenticator(auth.keys, group.services).check,
+            before_handler=check,
             responses=responses,
         )
         self.http = HttpServer(
@@ -215,6 +224,8 @@ class Node:
         configure_gc()
         if self.tls is not None:
             self.tls.start()
+        if self.signing_keys is not None:
+            self.signing_keys.start()
         self.stalls.start(asyncio.get_running_loop())
         self.clocks.start(asyncio.get_running_loop())
         _log.info(
@@ -274,6 +285,8 @@ class Node:
     async def _close(self) -> None:
         if self.tls is not None:
             self.tls.stop()
+        if self.signing_keys is not None:
+            self.signing_keys.stop()
         self.stalls.stop()
         self.clocks.stop()
         self.group.end_waits()

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from timeball.client.messages.base import MAX_DELAY_MS, QUEUE_NAME, Answer, Instant, Request
 
-ApiKeyRole = Literal["submit", "work", "read", "admin"]
+ApiKeyRole = Literal["submit", "work", "read", "operate", "admin"]
 ApiKeyName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 QUEUE_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\*?\Z"
 """A queue name, or a prefix followed by `*`."""
@@ -31,7 +31,7 @@ class NewApiKey(Request, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     name: ApiKeyName
-    roles: Annotated[tuple[ApiKeyRole, ...], Meta(min_length=1, max_length=4)]
+    roles: Annotated[tuple[ApiKeyRole, ...], Meta(min_length=1, max_length=5)]
     queues: NamePatterns = ()
     limits: NamePatterns = ()
     """The named limits that a key with `queues` may use, in the same form. Default: none."""
@@ -80,12 +80,25 @@ class ApiKeyList(Answer, frozen=True):
     applied_index: int
 
 
+class RoleGrant(Answer, frozen=True, kw_only=True):
+    """One role of the caller, and the queues in which it holds. An empty `queues` means all."""
+
+    role: str
+    queues: tuple[str, ...]
+
+
 class Identity(Answer, frozen=True, kw_only=True):
     """What the caller may do. An empty `queues` means all queues."""
 
     key_name: str | None
     """None if the cluster requires no API key. Every caller is then an admin."""
     roles: tuple[str, ...]
+    """Those that hold in all of `queues`."""
     queues: tuple[str, ...]
     limits: tuple[str, ...] = ()
     """The named limits that a key with `queues` may use."""
+    is_person: bool = False
+    """Whether the caller came through single sign-on. `key_name` is then the person's name."""
+    grants: tuple[RoleGrant, ...] = ()
+    """Every role of a person, who may have different ones in different queues."""
+    sign_out_url: str | None = None

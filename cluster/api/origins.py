@@ -58,12 +58,26 @@ class OriginPolicy:
             return ""
         if origin in self._origins:
             return origin
-        if site == "same-origin" or (site is None and _is_own_page(origin, request)):
+        if is_from_own_page(request):
             return ""
         raise PermissionDenied(
             f"browser requests from the origin {clip(origin, _SHOWN)!r} are not allowed;"
             " to allow them, add it to process.allowed_origins on every node"
         )
+
+
+def is_from_own_page(request: Request) -> bool:
+    """Return whether a request that passed the policy may use the sign-on of its browser.
+
+    The proxy adds its token to whatever carries its cookie, so not even a configured origin may. A
+    browser names the origin of every write: one with a cookie and no origin has lost it on the way.
+    """
+    headers = request.headers
+    origin, site = headers.get("origin"), headers.get("sec-fetch-site")
+    if origin is None:
+        is_read = request.method in ("GET", "HEAD")
+        return is_read or "cookie" not in headers or "timeball-page-origin" in headers
+    return site == "same-origin" or (site is None and _is_own_page(origin, request))
 
 
 def preflight_response(request: Request) -> Response | None:

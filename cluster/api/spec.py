@@ -17,7 +17,14 @@ from msgspec import Meta
 from timeball.client import errors, messages
 from timeball.client.errors import TimeballError
 from timeball.cluster.api.auditing import AuditRule
-from timeball.cluster.api.auth.permissions import ADMIN_CLUSTER, PUBLIC, WORK, Permission
+from timeball.cluster.api.auth.permissions import (
+    ADMIN,
+    ADMIN_CLUSTER,
+    OPERATE,
+    PUBLIC,
+    WORK,
+    Permission,
+)
 from timeball.cluster.api.call import EndpointHandler
 from timeball.cluster.api.consistency import CONSISTENCY
 from timeball.cluster.wire.query import Identifier, Parameter
@@ -155,8 +162,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_admin_action(self) -> bool:
-        """Whether it changes something that only the admin role may change."""
-        return self.method != "GET" and self.permission.roles == ("admin",)
+        """Whether it changes something that only the roles operate and admin may change."""
+        return self.method != "GET" and self.permission.roles in (OPERATE.roles, ADMIN.roles)
 
     @property
     def audit_rule(self) -> AuditRule | None:

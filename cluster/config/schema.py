@@ -16,6 +16,7 @@ from timeball.client.messages import ApiKeyRole, QueueName
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 Name = QueueName
+Text = Annotated[str, Meta(min_length=1)]
 FilePath = Annotated[str, Meta(pattern=r"\A[^\x00]+\Z")]
 """Absolute, or relative to the directory of the configuration file."""
 
@@ -119,11 +120,35 @@ class StaticKey(ConfigSection, frozen=True):
     sha256: str
 
 
+class Grant(ConfigSection, frozen=True):
+    """`[[auth.sso.grants]]`: one role in some queues, for groups or for people."""
+
+    role: Literal["submit", "read", "operate", "admin"]
+    groups: tuple[Text, ...] = ()
+    people: tuple[Text, ...] = ()
+    queues: tuple[str, ...] = ()
+    limits: tuple[str, ...] = ()
+
+
+class SingleSignOn(ConfigSection, frozen=True):
+    """`[auth.sso]`: which tokens of a proxy identify people, and what those people may do."""
+
+    issuer: Text
+    audience: Text
+    keys_file: FilePath
+    header: str = "Authorization"
+    name_claim: Text = "email"
+    groups_claim: Text = "groups"
+    sign_out_url: str | None = None
+    grants: tuple[Grant, ...] = ()
+
+
 class Auth(ConfigSection, frozen=True):
     """`[auth]`: whether requests need an API key."""
 
     enabled: bool = True
     keys: tuple[StaticKey, ...] = ()
+    sso: SingleSignOn | None = None
 
 
 class NodeTable(ConfigSection, frozen=True):

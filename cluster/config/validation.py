@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from timeball.client.messages import MAX_QUEUE_PATTERNS, QUEUE_PATTERN
 from timeball.cluster.config.schema import ConfigError, Process
 from timeball.cluster.config.settings import Settings
 
@@ -27,6 +28,8 @@ def validate(settings: Settings) -> None:
     _validate_secret(settings)
     _validate_data_dir(settings)
     _validate_auth(settings)
+    for field, detail in _sign_on_errors(settings):
+        raise ConfigError(settings.path, f"auth.sso.{field}", detail)
     if settings.queues is not None and not settings.queues:
         detail = "an empty list would serve no queue; remove the key to serve any queue"
         raise ConfigError(settings.path, "queues", detail)
@@ -130,6 +133,32 @@ def _validate_auth(settings: Settings) -> None:
     if not any(key.role == "admin" for key in keys):
         detail = 'add an [[auth.keys]] table with role = "admin", or nobody could manage API keys'
         raise ConfigError(settings.path, "auth.keys", detail)
+
+
+def _sign_on_errors(settings: Settings) -> Iterator[tuple[str, str]]:
+    if settings.auth is None or (sso := settings.auth.sso) is None:
+        return
+    if not re.fullmatch("[A-Za-z0-9-]+", sso.header):
+        yield "header", "expected the name of the header that holds the signed token"
+    if "://" in sso.keys_file:
+        yield "keys_file", "a node makes no outgoing calls; download the keys, and give the path"
+    if sso.sign_out_url is not None and not re.match("/|https?://", sso.sign_out_url):
+        yield "sign_out_url", "expected a URL, or a path such as /oauth2/sign_out"
+    if not sso.grants:
+        yield "grants", "add an [[auth.sso.grants]] table, or nobody could sign in"
+    for index, grant in enumerate(sso.grants):
+        field, patterns = f"grants[{index}]", (*grant.queues, *grant.limits)
+        if not (grant.groups or grant.people):
+            yield field, 'give groups or people; people = ["*"] is everyone who signs in'
+        if any("*" in name for name in (*grant.groups, *{*grant.people} - {"*"})):
+            yield field, 'groups and people are exact names; only people = ["*"] is a wildcard'
+        if grant.limits and not grant.queues:
+            yield f"{field}.limits", "needs queues: a grant for all queues has all limits"
+        if len(patterns) > MAX_QUEUE_PATTERNS:
+            yield field, f"at most {MAX_QUEUE_PATTERNS} queues and limits; use prefixes"
+        for pattern in patterns:
+            if not re.match(QUEUE_PATTERN, pattern):
+                yield field, f"{pattern!r} is not a name or a prefix such as 'billing-*'"
 
 
 def _reject_duplicates(settings: Settings, what: str, values: Iterable[str]) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from timeball.cluster.api.auth.signing_keys import SigningKeys
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.schema import ConfigError
@@ -55,12 +56,17 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     if path is None:
         raise click.UsageError("give the configuration file as FILE, --config or TIMEBALL_CONFIG")
     settings = load_settings(path)
+    keys_error = _signing_keys_error(settings)
     if node is not None:
         _check_node(settings, node)
+        if keys_error is not None:
+            raise keys_error
     click.echo(f"{path} is valid")
     for label, text in _summary(settings):
         click.echo(f"  {label:<9} {text}")
     warnings = [*settings.warnings, *(_certificate_problems(settings) if node is None else ())]
+    if keys_error is not None:  # this may not be a node's machine
+        warnings.append(f"{keys_error.field}: {keys_error.detail}")
     for warning in warnings:
         click.echo(f"Warning: {path}: {warning}", err=True)
     if strict and warnings:
@@ -79,6 +85,12 @@ def _check_node(settings: Settings, name: str) -> None:
     if not os.access(existing, os.W_OK | os.X_OK):
         detail = f"this user cannot write to {existing}; change its owner, or the path"
         raise ConfigError(settings.path, "process.data_dir", detail)
+
+
+def _signing_keys_error(settings: Settings) -> ConfigError | None:
+    if settings.auth is None or settings.auth.sso is None:
+        return None
+    return SigningKeys(settings).error
 
 
 def _certificate_problems(settings: Settings) -> Iterator[str]:
@@ -100,6 +112,11 @@ def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
     yield "queues", "any" if settings.queues is None else ", ".join(sorted(settings.queues))
     yield "tls", "off" if settings.tls is None else settings.tls.mode
     yield "api keys", "not required" if settings.auth is None else "required"
+    if settings.auth is not None and (sso := settings.auth.sso) is not None:
+        yield "sign-on", f"tokens of {sso.issuer} for {sso.audience}, in the header {sso.header}"
+        for grant in sso.grants:
+            who = ", ".join((*grant.groups, *grant.people))
+            yield f"  {grant.role}", f"{who} in {', '.join(grant.queues) or 'all queues'}"
     for node in settings.nodes:
         yield "node", node.name
         yield "  http", node.http_url + _listening(node.http, node.http_bind)

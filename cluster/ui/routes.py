@@ -41,7 +41,9 @@ _SECURITY_HEADERS = {
 }
 
 
-def ui_routes(*, requires_key: bool, files: Mapping[str, bytes] | None = None) -> list[Route]:
+def ui_routes(
+    *, requires_key: bool, sign_on: bool = False, files: Mapping[str, bytes] | None = None
+) -> list[Route]:
     """Return the routes of the UI. `files` replaces the package's own, by relative path."""
     assets = dict(_packaged_files() if files is None else files)
     version = _digest(assets)
@@ -53,7 +55,7 @@ def ui_routes(*, requires_key: bool, files: Mapping[str, bytes] | None = None) -
         if name.endswith(".js") and f"/{name}" not in page
     )
     page = page.replace("{version}", version).replace("<!-- preloads -->", preloads)
-    page = page.replace("{auth}", "required" if requires_key else "off")
+    page = page.replace("{auth}", "sso" if sign_on else "required" if requires_key else "off")
     handlers: dict[str, Handler] = {
         "/": _redirect_browser,
         UI_PATH.removesuffix("/"): _redirect,

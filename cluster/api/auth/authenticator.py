@@ -6,9 +6,11 @@ hash is enough, and the timing of a lookup reveals nothing about any key.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from hashlib import sha256
+from typing import TYPE_CHECKING
 
 from timeball.client.errors import PermissionDenied, Unauthenticated
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission, Principal
@@ -19,18 +21,24 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.api_keys import ApiKey
 
+if TYPE_CHECKING:
+    from timeball.cluster.api.auth.sign_on import SignOn
+
 MAX_CACHED_PRINCIPALS = 10_000
 
 
 class Authenticator:
     """The pipeline's step before the handler. It runs on a follower and again on the leader."""
 
-    def __init__(self, static_keys: Iterable[StaticKey], services: Services) -> None:
+    def __init__(
+        self, static_keys: Iterable[StaticKey], services: Services, sign_on: SignOn | None = None
+    ) -> None:
         """`static_keys` come from the configuration file, and work without a quorum."""
         self._static = {
             bytes.fromhex(key.sha256): Principal(key.name, (key.role,)) for key in static_keys
         }
         self._services = services
+        self._sign_on = sign_on
         self._freshness = KeyFreshness(services.replica)
         self._principals: dict[bytes, tuple[ApiKey, Principal]] = {}
         """By digest, with the record that each was made from. Validity is checked at each use."""
@@ -42,12 +50,19 @@ class Authenticator:
         """
         if permission is PUBLIC:
             return None
-        digest = _key_digest(request)
+        if self._sign_on is not None:
+            self._sign_on.adopt_token(request)
+        secret = _bearer(request)
+        digest = sha256(secret.encode()).digest()
         if permission is None:
             raise PermissionDenied("this endpoint declares no permission, so it cannot be called")
         principal = self._static.get(digest)
         if principal is None:
-            if self._services.state.api_key(digest) is None or not self._freshness.is_fresh():
+            is_key = self._services.state.api_key(digest) is not None
+            if self._sign_on is not None and not is_key and _is_token(secret):
+                request.principal = self._sign_on.person(secret, permission, request)
+                return None
+            if not is_key or not self._freshness.is_fresh():
                 return self._check_when_current(digest, permission, request)
             principal = self._replicated(digest)
         principal.require(permission)
@@ -93,8 +108,13 @@ class Authenticator:
         return key
 
 
-def _key_digest(request: Request) -> bytes:
-    """Hash the request's key. No error quotes the header, which may hold a secret."""
+def _is_token(secret: str) -> bool:
+    """A JSON Web Token has three parts, of which the first is a JSON object in Base64."""
+    return re.fullmatch(r"e[wy][\w=-]+\.[\w=-]+\.[\w=-]*", secret) is not None
+
+
+def _bearer(request: Request) -> str:
+    """Return the request's key or token. No error quotes the header, which may hold a secret."""
     header = request.headers.get(AUTHORIZATION)
     if header is None:
         raise Unauthenticated(
@@ -105,4 +125,4 @@ def _key_digest(request: Request) -> bytes:
     key = key.strip()
     if scheme.lower() != "bearer" or not key or not key.isascii():
         raise Unauthenticated("the Authorization header must have the form `Bearer KEY`")
-    return sha256(key.encode()).digest()
+    return key

@@ -28,12 +28,15 @@ ANY_KEY = Permission(get_args(ApiKeyRole))
 SUBMIT = Permission(("submit", "admin"))
 WORK = Permission(("work", "admin"))
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))
-READ = Permission(("read", "admin"))
-READ_OR_SUBMIT = Permission(("submit", "read", "admin"))
+READ = Permission(("read", "operate", "admin"))
+READ_OR_SUBMIT = Permission(("submit", "read", "operate", "admin"))
 """For lookups of a single object, which a submitter needs to follow its own jobs."""
-WORK_OR_READ = Permission(("work", "read", "admin"))
+WORK_OR_READ = Permission(("work", "read", "operate", "admin"))
+OPERATE = Permission(("operate", "admin"))
+OPERATE_OR_SUBMIT = Permission(("submit", "operate", "admin"))
+"""For pausing, cancelling and continuing, which a submitter does to its own jobs."""
 ADMIN = Permission(("admin",))
-READ_CLUSTER = Permission(("read", "admin"), cluster_wide=True)
+READ_CLUSTER = Permission(("read", "operate", "admin"), cluster_wide=True)
 ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
 
 

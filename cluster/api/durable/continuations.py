@@ -37,7 +37,7 @@ _MAX_READS: Final = 3
 @endpoints.post(
     "/v1/executions/{execution_id}/continue",
     summary="Submit a new job that has the checkpoints of an ended execution",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.ContinueRequest,
     body_required=False,

@@ -225,7 +225,7 @@ async def _latest_with(call: ApiCall, key: str, queue: str | None) -> Execution 
 @endpoints.post(
     "/v1/executions/{execution_id}/end-sleep",
     summary="End an execution's sleep or snooze now",
-    permission=permissions.ADMIN,
+    permission=permissions.OPERATE,
     idempotent=True,
     body=messages.EndSleep,
     body_required=False,

@@ -10,6 +10,7 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.auth.people import Person
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.handler import HandlerResult
@@ -43,6 +44,8 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     services.require_level(feature_levels.API_KEYS, "managing API keys")
     if body.limits:
         services.require_level(feature_levels.NAMED_LIMITS, "giving limits to an API key")
+    if "operate" in body.roles:
+        services.require_level(feature_levels.NAMED_LIMITS, "the role operate")
     secret = generate_key() if body.sha256 is None else None
     digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
     write = Write(call, ApiKeyChanged)
@@ -92,18 +95,22 @@ async def list_api_keys(call: ApiCall) -> messages.ApiKeyList:
 
 @endpoints.get(
     "/v1/identity",
-    summary="Get the name, roles and queues of the caller's API key",
+    summary="Get the name, roles and queues of the caller",
     kind="local",
     permission=permissions.ANY_KEY,
     replies={200: Reply(messages.Identity, "What the caller may do.")},
 )
 async def get_identity(call: ApiCall) -> messages.Identity:
-    principal = call.principal
+    principal, auth = call.principal, call.services.settings.auth
+    grants = principal.grants if isinstance(principal, Person) else ()
     return messages.Identity(
         key_name=call.key_name or None,
         roles=("admin",) if principal is None else tuple(sorted(principal.roles)),
         queues=call.patterns or (),
         limits=() if call.scope is None else call.scope.limits,
+        is_person=isinstance(principal, Person),
+        grants=tuple(messages.RoleGrant(role=one.role, queues=one.queues) for one in grants),
+        sign_out_url=auth.sso.sign_out_url if grants and auth and auth.sso else None,
     )
 
 

@@ -129,7 +129,7 @@ def _require_open(call: ApiCall, queue: str) -> None:
 @endpoints.post(
     "/v1/bulk",
     summary="Start to cancel, run, retry or move the executions that match a filter",
-    permission=permissions.ADMIN,
+    permission=permissions.OPERATE,
     idempotent=True,
     body=messages.StartBulk,
     replies={202: _ACTION},
@@ -189,7 +189,7 @@ async def get_bulk(call: ApiCall) -> messages.BulkAction:
 @endpoints.post(
     "/v1/bulk/{bulk_id}/stop",
     summary="Stop a bulk action; what it has done stays done",
-    permission=permissions.ADMIN,
+    permission=permissions.OPERATE,
     idempotent=True,
     replies={200: _ACTION},
 )

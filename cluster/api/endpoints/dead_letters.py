@@ -127,7 +127,7 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
 @endpoints.post(
     "/v1/dead/replay",
     summary="Replay dead letters by id, with a fresh set of attempts",
-    permission=permissions.ADMIN,
+    permission=permissions.OPERATE,
     idempotent=True,
     body=messages.Replay,
     replies={200: Reply(messages.ReplayAnswers, "One result per execution, in order.")},
@@ -160,7 +160,7 @@ async def purge_dead(call: ApiCall) -> messages.PurgeAnswers:
 @endpoints.post(
     "/v1/dead/replay-matching",
     summary="Replay the dead letters that match a filter, one page per request",
-    permission=permissions.ADMIN,
+    permission=permissions.OPERATE,
     idempotent=True,
     parameters=(PREFER_DEFERRING,),
     body=messages.DeadSelection,

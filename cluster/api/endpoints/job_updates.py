@@ -216,7 +216,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     "/v1/jobs/{job_id}",
     id="deleteJob",
     summary="Cancel a job (the same as POST /v1/jobs/{job_id}/cancel)",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     replies={200: _CANCELLED},
     problems=(Conflict,),
@@ -224,7 +224,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
 @endpoints.post(
     "/v1/jobs/{job_id}/cancel",
     summary="Cancel a job",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.JobCancel,
     body_required=False,
@@ -288,7 +288,7 @@ async def _executions_of(call: ApiCall, job_id: int, *, archived: bool) -> list[
 @endpoints.post(
     "/v1/jobs/{job_id}/pause",
     summary="Pause a job",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     tag="timetables",
     idempotent=True,
     body=messages.PauseRequest,
@@ -306,7 +306,7 @@ async def pause_job(call: ApiCall) -> HandlerResult:
 @endpoints.post(
     "/v1/jobs/{job_id}/resume",
     summary="Resume a paused or parked job",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     tag="timetables",
     idempotent=True,
     body=messages.ResumeRequest,
@@ -340,7 +340,7 @@ async def _pause_or_resume_job(
 @endpoints.post(
     "/v1/executions/{execution_id}/pause",
     summary="Pause an execution",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     tag="executions",
     idempotent=True,
     body=messages.PauseRequest,
@@ -355,7 +355,7 @@ async def pause_execution(call: ApiCall) -> messages.PauseChanged:
 @endpoints.post(
     "/v1/executions/{execution_id}/resume",
     summary="Resume a paused execution",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     tag="executions",
     idempotent=True,
     replies={200: Reply(messages.PauseChanged, "The execution is not paused.")},

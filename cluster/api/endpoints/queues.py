@@ -144,7 +144,7 @@ def _declare_state_change(verb: str, state: str, summary: str) -> None:
         f"/v1/queues/{{queue}}/{verb}",
         id=f"{verb}Queue",
         summary=summary,
-        permission=permissions.ADMIN,
+        permission=permissions.OPERATE,
         body=messages.QueueStateRequest,
         body_required=False,
         **_CONFIGURES,

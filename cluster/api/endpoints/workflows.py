@@ -257,7 +257,7 @@ async def get_workflow_graph(call: ApiCall) -> messages.WorkflowGraph:
 @endpoints.post(
     "/v1/workflows/{workflow_id}/cancel",
     summary="Cancel a workflow",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     body=messages.WorkflowCancel,
     body_required=False,
@@ -279,7 +279,7 @@ async def cancel_workflow(call: ApiCall) -> messages.WorkflowChanged:
 @endpoints.post(
     "/v1/workflows/{workflow_id}/retry",
     summary="Run a failed or cancelled workflow again, from its failed steps",
-    permission=permissions.SUBMIT,
+    permission=permissions.OPERATE_OR_SUBMIT,
     idempotent=True,
     replies={200: _CHANGED},
     problems=(Conflict, LIMIT_REACHED),

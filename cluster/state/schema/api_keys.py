@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import msgspec
 
-ROLES = ("submit", "work", "read", "admin")
+ROLES = ("submit", "work", "read", "operate", "admin")
 DIGEST_BYTES = 32
 
 Scope = tuple[str, ...]

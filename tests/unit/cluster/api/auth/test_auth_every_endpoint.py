@@ -13,7 +13,7 @@ from support.raft_harness import virtual
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
 
-ROLES = ("submit", "work", "read", "admin")
+ROLES = ("submit", "work", "read", "operate", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
@@ -39,6 +39,10 @@ GRANTED = {
     "admin": ".*",
 }
 """The operation ids that each role may call, as the security guide states them."""
+GRANTED["operate"] = GRANTED["read"] + (
+    "|replay(Matching)?Dead|(start|stop)Bulk|endSleep|(pause|drain|resume)Queue"
+    "|(cancel|delete|pause|resume)Job|(pause|resume|continue)Execution|(cancel|retry)Workflow"
+)
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
 HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}

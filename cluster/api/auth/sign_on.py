@@ -1,0 +1,152 @@
+"""Recognises a person by the signed token that a single sign-on proxy adds to their requests.
+
+Only the token's signature is trusted, never the sender or another header. A follower forwards the
+token, and the leader verifies it again. Each token is verified once per set of signing keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+import jwt
+import msgspec
+
+from timeball.client.errors import PermissionDenied, Unauthenticated
+from timeball.client.messages import clip
+from timeball.cluster.api.auth.people import Person
+from timeball.cluster.api.auth.permissions import Permission
+from timeball.cluster.api.auth.signing_keys import SigningKeys
+from timeball.cluster.api.handler import AUTHORIZATION
+from timeball.cluster.api.origins import is_from_own_page
+from timeball.cluster.config.schema import Grant, SingleSignOn
+from timeball.cluster.http.messages import Request
+
+MAX_CACHED_TOKENS = 1_000
+MAX_NAME_CHARS = 254
+CLOCK_SKEW_S = 60
+"""How far the issuer's clock may be ahead. Expiry has no such allowance."""
+
+
+class _Validity(msgspec.Struct):
+    exp: float
+    nbf: float = 0
+
+
+class _Session(NamedTuple):
+    """The facts of a token whose signature, issuer and audience are right."""
+
+    name: str
+    grants: tuple[Grant, ...]
+    validity: _Validity
+    verified_with: tuple[jwt.PyJWK, ...]
+
+
+class SignOn:
+    """Verifies tokens, and maps their groups to grants."""
+
+    def __init__(self, sso: SingleSignOn, keys: SigningKeys, now_ms: Callable[[], int]) -> None:
+        self._sso = sso
+        self._keys = keys
+        self._now_ms = now_ms
+        self._sessions: dict[bytes, _Session] = {}
+        """By the token's digest."""
+
+    def adopt_token(self, request: Request) -> None:
+        """Copy the proxy's token to `Authorization`, which nodes forward, unless that is in use."""
+        if token := request.headers.get(self._sso.header.lower()):
+            request.headers.setdefault(AUTHORIZATION, f"Bearer {token.removeprefix('Bearer ')}")
+
+    def person(self, token: str, permission: Permission, request: Request) -> Person:
+        """Return who sent a request. Raises Unauthenticated or PermissionDenied."""
+        session = self._valid_session(token)
+        if not is_from_own_page(request):
+            raise PermissionDenied(
+                "a signed-in browser may send requests only from this cluster's own pages, and the"
+                " proxy must pass on its Origin header; other pages need an API key"
+            )
+        return Person(session.name, session.grants, permission, partial(self._revalidate, token))
+
+    def _revalidate(self, token: str) -> None:
+        self._valid_session(token)
+
+    def _valid_session(self, token: str) -> _Session:
+        digest = sha256(token.encode()).digest()
+        session = self._sessions.get(digest)
+        if session is None or session.verified_with is not self._keys.current:
+            session = self._verify(token)
+            if len(self._sessions) >= MAX_CACHED_TOKENS:
+                self._sessions.clear()
+            self._sessions[digest] = session
+        now_s = self._now_ms() / 1000
+        if not now_s < session.validity.exp:
+            raise _refused("has expired: sign in again")
+        if session.validity.nbf > now_s + CLOCK_SKEW_S:
+            raise _refused("is not valid yet: check the clocks of this node and of the issuer")
+        return session
+
+    def _verify(self, token: str) -> _Session:
+        sso, keys = self._sso, self._keys.current
+        try:
+            claims = self._decode(token, keys)
+            validity = msgspec.convert(claims, _Validity)
+        except jwt.InvalidAudienceError:
+            raise _refused("is for another audience than auth.sso.audience") from None
+        except jwt.InvalidIssuerError:
+            raise _refused("is from another issuer than auth.sso.issuer") from None
+        except (jwt.PyJWTError, msgspec.ValidationError) as error:
+            raise _refused(f"is invalid: {clip(str(error), 200)}") from None
+        name = _claim(claims, sso.name_claim)
+        if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
+            raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
+        if sso.name_claim == "email" and claims.get("email_verified") in (False, "false"):
+            raise _refused("has an email address that its issuer has not verified")
+        found = _claim(claims, sso.groups_claim)
+        groups = found if isinstance(found, list) else [found]
+        grants = tuple(
+            grant
+            for grant in sso.grants
+            if any(group in groups for group in grant.groups)
+            or any(person.lower() in ("*", _lower_ascii(name)) for person in grant.people)
+        )
+        return _Session(name, grants, validity, keys)
+
+    def _decode(self, token: str, keys: tuple[jwt.PyJWK, ...]) -> dict[str, Any]:
+        """The key decides the algorithm, not the token. The caller checks the times."""
+        key_id = jwt.get_unverified_header(token).get("kid")
+        for key in keys:
+            if key_id is None or key.key_id in (None, key_id):
+                try:
+                    return jwt.decode(
+                        token,
+                        key.key,
+                        algorithms=[key.algorithm_name],
+                        issuer=self._sso.issuer,
+                        audience=self._sso.audience,
+                        options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
+                    )
+                except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                    continue
+        raise _refused(
+            "is not signed by a key in auth.sso.keys_file; if the issuer has a new key, update"
+            " that file on every node"
+        )
+
+
+def _claim(claims: dict[str, Any], name: str) -> Any:
+    """Return the claim with this name, or else the nested one with this dotted path, or None."""
+    found: Any = claims
+    for part in [name] if name in claims else name.split("."):
+        found = found.get(part) if isinstance(found, dict) else None
+    return found
+
+
+def _lower_ascii(name: str) -> str:
+    """`str.lower` would turn the Kelvin sign into `k`, and so one person into another."""
+    return name.lower() if name.isascii() else name
+
+
+def _refused(why: str) -> Unauthenticated:
+    return Unauthenticated(f"the sign-on token {why}")
