@@ -47,8 +47,9 @@ _STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
     problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
 async def send_request(call: ApiCall) -> HandlerResult:
+    body: messages.NewMessage = call.body()
     call.services.require_level(feature_levels.REQUESTS, "a request")
-    sent = await deliver(call, call.body(), is_request=True)
+    sent = await deliver(call, body, is_request=True)
     return await _outcome(call, sent.execution_id, sent.message_id, duplicate=sent.duplicate)
 
 
