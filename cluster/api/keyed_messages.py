@@ -18,13 +18,13 @@ from timeball.client.errors import (
 )
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.durable.checkpoints import write_error
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.errors import (
     create_error,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.workflows.graphs import parse_one_shot
+from timeball.cluster.api.write_errors import write_error
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory

@@ -18,7 +18,6 @@ from timeball.client import messages
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
-    Overloaded,
     PermissionDenied,
     TimeballError,
     TooLarge,
@@ -37,11 +36,9 @@ from timeball.cluster.api.endpoints.reports import (
     render_report,
 )
 from timeball.cluster.api.errors import (
-    BEYOND_LIMITS,
     MAX_ID_SHOWN,
     conflict_at,
     no_room,
-    refusal_error,
     require_durable_tasks,
 )
 from timeball.cluster.api.handler import loads_values
@@ -49,11 +46,11 @@ from timeball.cluster.api.parsing.jobs import JobParser, weight_of
 from timeball.cluster.api.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
+from timeball.cluster.api.write_errors import write_error
 from timeball.cluster.services.node import all_results
-from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, definition_of
-from timeball.cluster.state.schema import durable, feature_levels, operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import (
     CheckpointKind,
@@ -64,7 +61,6 @@ from timeball.cluster.state.schema.durable import (
 from timeball.cluster.state.schema.requests import AwaitedReply, RequestStatus
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
 from timeball.cluster.state.schema.streams import Append, Items, Shared
-from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.wire.query import count_fitting
 
 endpoints = Endpoints("durable tasks")
@@ -425,34 +421,3 @@ def _render_suspension(
     if outcome is ItemResult.ACCEPTED and item.warnings is not None:
         return replace(report, warnings=other_warnings(call, item.execution_id, item.warnings))
     return report
-
-
-def write_error(state: StateMachine, written: Written, queue: str) -> TimeballError:
-    """Return the error for a refused checkpoint or message. `queue` is where it needed room."""
-    match written.status:
-        case WriteStatus.OTHER_KIND:
-            stored = written.checkpoint
-            assert stored is not None
-            what = KIND_NAMES[stored.kind] + (f" of {stored.message!r}" if stored.message else "")
-            detail = f"checkpoint {stored.name!r} is already a {what}: use another name"
-            return conflict_at("name", detail)
-        case WriteStatus.TABLE_FULL:
-            return TooLarge.at(
-                "value",
-                f"an execution has at most {durable.MAX_CHECKPOINTS:,} checkpoints, of"
-                f" {durable.max_table_bytes(state.level) >> 20} MiB in total: store references to"
-                " large values, and restart a long loop",
-            )
-        case WriteStatus.MAILBOX_FULL:
-            return Conflict(
-                f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"
-                f" messages, or of {durable.MAX_MAILBOX_BYTES >> 20} MiB: send again when it has"
-                " received some"
-            )
-        case WriteStatus.NO_ROOM if written.refusal is ChangeStatus.OUTDATED:
-            return Overloaded("the awaited job has just moved to the archive: ask again")
-        case WriteStatus.NO_ROOM:
-            assert written.refusal is not None
-            return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])
-        case _:
-            return InvalidRequest.at("body", BEYOND_LIMITS)

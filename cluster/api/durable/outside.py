@@ -26,7 +26,6 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.durable.checkpoints import write_error
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.endpoints.jobs import render_created
@@ -45,6 +44,7 @@ from timeball.cluster.api.keyed_messages import (
 )
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.durable import checkpoint_view, message_view
+from timeball.cluster.api.write_errors import write_error
 from timeball.cluster.api.writes import Write, record_action
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
