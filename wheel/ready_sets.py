@@ -123,6 +123,15 @@ class ReadySets(Generic[T]):
                 counts[task] = counts.get(task, 0) + len(queue)
         return counts
 
+    def by_needs(self) -> list[tuple[tuple[_Tags, str], int]]:
+        """Count the items of each set of required tags and task ("": none)."""
+        return [
+            ((requires, task), len(queue))
+            for requires, queues in [((), self._plain), *self._sets.items()]
+            for task, queue in [("", queues.plain), *queues.named.items()]
+            if len(queue)
+        ]
+
     def take(self, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> list[T]:
         """Remove and return the next items in order that may be taken, at most `limit`."""
         if not self._sets:

@@ -289,7 +289,8 @@ _CHANGES = {
     "workflows": "cancel_workflow retry_workflow",
     "dead letters": "replay purge replay_matching purge_matching",
     "bulk actions": "start_bulk stop_bulk",
-    "queues": "put_queue update_queue declare_queues pause_queue drain_queue resume_queue",
+    "queues": "put_queue update_queue clear_queue_limits declare_queues pause_queue drain_queue"
+    " resume_queue",
     "limits": "set_limit clear_limit pause_limit resume_limit delete_limit",
     "workers": "remove_worker quiet_worker terminate_worker resume_worker",
     "versions": "drain_version resume_version move_runs",

@@ -81,6 +81,20 @@ class QueueCalls(BaseClient):
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/queues/{segment(name)}", messages.QueueDetails, **fresh)
 
+    async def queue_slots(
+        self, name: str, *, version: str | None = None, worker: str | None = None
+    ) -> messages.QueueSlots:
+        """Return how many slots a queue can use now.
+
+        Args:
+            name: The queue's name.
+            version: Count the due jobs for workers of this version, such as "shop@1.4", even if
+                none is running.
+            worker: The name of a worker, for `is_empty`.
+        """
+        path = f"/v1/queues/{segment(name)}/slots"
+        return await self._get(path, messages.QueueSlots, version=version, worker=worker)
+
     async def queues(
         self,
         *,
@@ -119,7 +133,8 @@ class QueueCalls(BaseClient):
     ) -> messages.QueueDetails:
         """Change the given settings of a queue. None removes a limit.
 
-        The change applies to new deliveries immediately. Existing leases are not affected.
+        The change applies to new deliveries immediately. Existing leases are not affected. A limit
+        that is set here overrides the declared one until `clear_queue_limits`.
 
         Args:
             name: The queue's name.
@@ -151,6 +166,17 @@ class QueueCalls(BaseClient):
             max_bytes=max_bytes,
         )
         return await self._configure("PATCH", name, "", encode_request(update), if_version)
+
+    async def clear_queue_limits(
+        self, name: str, *, if_version: int | None = None
+    ) -> messages.QueueDetails:
+        """Undo `update_queue`: the queue follows its declaration again. Its state is kept.
+
+        Quotas and archive limits that no code declares stay too. `if_version` and the exceptions
+        are those of `update_queue`.
+        """
+        body = encode_request(messages.QueueUpdate(reset=True))
+        return await self._configure("PATCH", name, "", body, if_version)
 
     async def declare_queues(
         self, declarations: messages.QueueDeclarations

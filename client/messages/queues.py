@@ -83,7 +83,7 @@ class QueueDeclarations(Request, frozen=True):
     """The queues and named limits that a program declares. A worker repeats this request.
 
     The program vouches that its `apps` declare no limits for the queues in `others`; `prune`
-    removes earlier ones. `force` also overrides later deploys, other apps and operators. The result
+    removes earlier ones. `force` also overrides later deploys and other apps. The result
     for one of `limits` is named "limit NAME".
     """
 
@@ -107,6 +107,8 @@ class QueueUpdate(Request, frozen=True, kw_only=True):
     archive_max_bytes: ArchiveSize | UnsetType | None = UNSET
     max_pending: Quota | UnsetType | None = UNSET
     max_bytes: Quota | UnsetType | None = UNSET
+    reset: bool | UnsetType = UNSET
+    """First clear the overrides. Quotas and archive limits that no code declares stay."""
 
 
 class QueueStateRequest(Request, frozen=True):
@@ -159,13 +161,26 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     declared_by: str | None = None
     """The app whose code declares limits for it."""
     overridden: tuple[str, ...] = ()
-    """The declared limits that an operator has changed."""
+    """The declared limits that an operator has overridden."""
     waiting_for_limits: int = 0
     """How many due executions wait for named limits."""
     declined: dict[str, int] = msgspec.field(default_factory=dict)
     """Executions whose arguments no current worker understands, by what does not fit."""
     draining_versions: list[str] = msgspec.field(default_factory=list)
     """The versions of its workers that get only their pinned runs."""
+    usable_slots: int | None = None
+    """See `QueueSlots`."""
+
+
+class QueueSlots(Answer, frozen=True):
+    """What an autoscaler reads of a queue."""
+
+    usable_slots: int
+    """`running`, plus the slots of the due jobs that no limit, pause or missing version stops."""
+    running: int
+    """The slots in use. A batch takes one, and a lease whose task only waits takes none."""
+    is_empty: bool | None = None
+    """With `worker`: no job runs, and that worker can expect none of the due ones."""
 
 
 class QueueList(Answer, frozen=True):

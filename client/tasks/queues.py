@@ -49,8 +49,8 @@ class QueueMethods:
     ) -> None:
         """Declare a queue's limits. A worker applies them before it takes a job of the queue.
 
-        Call it next to `App(...)`. It sends nothing itself. A limit that an operator changes stays
-        changed until its declared value changes, and a pause always stays.
+        Call it next to `App(...)`. It sends nothing itself. A limit that an operator sets stays
+        until the operator clears it, and so does a pause.
 
         Args:
             name: The queue's name.

@@ -163,7 +163,10 @@ class Declarer:
 def _log_queue(result: DeclarationResult) -> None:
     kind, name = subject_of(result).split(" ")
     if result.detail:
-        remedy = _APPLY if result.status == "unchanged" else _REMEDIES.get(result.status)
+        remedy = _REMEDIES.get(result.status)
+        if result.status in ("created", "changed", "unchanged"):
+            command = "queue clear-limits" if kind == "queue" else "limits clear"
+            remedy = f"to undo that, run `timeball {command} {name}`"
         if (kind, result.status) == ("limit", "undeclared"):
             remedy = f"once no job uses it, run `timeball limits delete {name}`"
         advice = "; ".join(filter(None, (result.detail, remedy)))

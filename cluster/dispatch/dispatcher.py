@@ -16,6 +16,7 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
+from timeball.cluster.dispatch.usable_slots import SlotCount
 from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise, reraise
@@ -205,6 +206,20 @@ class Dispatcher:
     def ready_depth(self, queue: str) -> int:
         """Due executions of a queue that no claim has taken."""
         return 0 if self._scheduler is None else self._scheduler.ready.depth(queue)
+
+    def count_slots(self, queue: str, version: str = "") -> SlotCount:
+        """Begin a count of a queue's slots. Raises NotServing."""
+        return SlotCount(self._state, self._serving(), queue, version)
+
+    def usable_slots(self, queue: str) -> int:
+        """Return how many slots a queue can use now. Raises NotServing."""
+        count = self.count_slots(queue)
+        return count.running() + count.startable()
+
+    @property
+    def is_loading(self) -> bool:
+        """See `Scheduler.is_loading`."""
+        return self._scheduler is not None and self._scheduler.is_loading
 
     def waiting_for_room(self, queue: str) -> int:
         """Return how many due executions of a queue wait for room."""

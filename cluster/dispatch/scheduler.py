@@ -101,6 +101,11 @@ class Scheduler(SchedulerHooks):
         """Return the time for due checks: the wall clock, but never earlier than log time."""
         return max(self._state.log_time_ms, self._wall_clock_ms())
 
+    @property
+    def is_loading(self) -> bool:
+        """Whether due executions may still be missing from the ready queues."""
+        return bool(self._to_load) or self._firing_to_ms is not None
+
     def start(self) -> None:
         """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
         self._to_load.append(iter(list(self._state.leased.values())))

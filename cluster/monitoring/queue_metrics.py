@@ -37,6 +37,7 @@ _REPLICATED: Final = {
 _LEADER_ONLY: Final = {
     "ready_executions": "Due executions waiting for a worker (leader only)",
     "unserved_executions": "Due executions that no current worker has the code for (leader only)",
+    "usable_slots": "Slots that the running jobs and those that could start need (leader only)",
     "waiting_claims": "Long-polling claims waiting for work (leader only)",
 }
 
@@ -90,6 +91,8 @@ class QueueMetrics(Collector):
         depths["paused_queue"][label] += paused
         if self._dispatcher is not None:
             depths["ready_executions"][label] += self._dispatcher.ready_depth(name)
+            if self._dispatcher.term is not None:  # it may have stopped between two slices
+                depths["usable_slots"][label] += self._dispatcher.usable_slots(name)
             depths["waiting_claims"][label] += self._dispatcher.waiting_claims(name)
             unserved = self._dispatcher.waiting_for_worker(name) if counts.tasks else {}
             depths["unserved_executions"][label] += sum(unserved.values())

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from timeball.client.errors import Conflict, NotFound, OutcomeUnknown
+from timeball.client.messages import Finding
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.derived import HEALTH, DerivedViews
@@ -118,6 +119,8 @@ class Services:
     """Receives the failures of what is only derived from the state."""
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     declaration_holds: Holds = field(default_factory=Holds)
+    unapplied: dict[tuple[str, str, str], tuple[Finding, bool, float]] = field(default_factory=dict)
+    """See `api.declarations.unapplied`."""
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""

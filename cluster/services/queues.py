@@ -71,6 +71,7 @@ def queue_view(
         declined=dispatcher.declined(name),
         draining_versions=dispatcher.draining_in(name),
         waiting_for_limits=dispatcher.waiting_for_limits(name),
+        usable_slots=dispatcher.usable_slots(name) if serving else None,
         declared_by=declared.app if declared.has_limits else None,
         overridden=declared.overridden_in(settings),
         applied_index=services.applied_index,

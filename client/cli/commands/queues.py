@@ -120,8 +120,8 @@ def set_limits(
 ) -> None:
     """Set a queue's concurrency, rate and archive limits, and its quotas.
 
-    The value "none" removes a limit. Omitted limits are unchanged. A limit that an app declares
-    keeps the new value until the declared one changes.
+    The value "none" removes a limit. Omitted limits are unchanged. No deploy lifts a limit that
+    is set here: it overrides the declared one until `clear-limits`.
     """
     given: dict[str, Any] = {field: value or None for field, value in only_given(limits).items()}
     given |= rate
@@ -133,6 +133,18 @@ def set_limits(
     cli.run(
         lambda client: client.update_queue(name, if_version=if_version, **given), _format_details
     )
+
+
+@queue.command("clear-limits")
+@click.argument("name")
+@_if_version
+@with_client
+def clear_limits(cli: CliContext, name: str, if_version: int | None) -> None:
+    """Undo `set`: the queue follows its declaration again.
+
+    Quotas and archive limits that no code declares are unchanged.
+    """
+    cli.run(lambda client: client.clear_queue_limits(name, if_version=if_version), _format_details)
 
 
 def _unserved(view: QueueDetails) -> list[str]:
@@ -153,12 +165,13 @@ def _format_details(view: QueueDetails) -> str:
         ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
         ("archive max bytes", view.archive_max_bytes),
         ("declared by app", view.declared_by),
-        ("differs from its code in", ", ".join(view.overridden) or None),
+        ("overridden", ", ".join(view.overridden) or None),
         ("version", view.version),
         ("waiting", view.scheduled - view.suspended),
         ("suspended", view.suspended or None),
         ("due", view.ready),
         ("running", view.leased),
+        ("usable slots", view.usable_slots),
         ("dead", view.dead),
         ("used bytes", view.used_bytes),
         ("open claims", view.waiting_claims),

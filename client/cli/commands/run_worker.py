@@ -184,6 +184,11 @@ _TASK_OPTIONS = (
     "How long running jobs may continue after SIGTERM. A second SIGTERM stops them.",
     default="30s",
 )
+@flag(
+    "--until-empty",
+    "Exit once no job of the queues runs, and none that is due can start here. It waits for rate "
+    "limits, but not for pauses or for jobs that are due later.",
+)
 @option("--name", "Worker name, recorded with each attempt. [default: host-pid-random]")
 @repeatable("--tag", "Capability of this worker, matched against a job's --requires.", to="tags")
 @option(
@@ -230,6 +235,7 @@ def start_worker(
     name: str | None,
     tags: tuple[str, ...],
     health: str | None,
+    until_empty: bool = False,
     **options: Any,
 ) -> None:
     """Do what `worker` does with its options. `manage.py timeball_worker` calls this too."""
@@ -253,7 +259,7 @@ def start_worker(
     if tasks:
         shared |= {"urls": connection, "queues": queues, "concurrency": slots, "health": health}
         with exit_on_error(WorkerStartError):
-            keywords = _task_keywords(given, quiet)
+            keywords = _task_keywords(given, quiet) | {"until_empty": until_empty}
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
     _reject_options(given, "requires a module with tasks", *flags_of(_TASK_OPTIONS))
@@ -270,7 +276,7 @@ def start_worker(
     reap_orphans()
     with exit_on_error(WorkerStartError), ExitStack() as stack:
         probe = _serve_health(health, stack) if health else None
-        asyncio.run(_work(connection, queue, runner, probe, drain_ms, shared))
+        asyncio.run(_work(connection, queue, runner, probe, drain_ms, until_empty, shared))
 
 
 def _serve_health(address: str, stack: ExitStack) -> Probe:
@@ -310,6 +316,7 @@ async def _work(
     runner: CommandRunner | WebhookRunner,
     probe: Probe | None,
     drain_ms: int,
+    until_empty: bool,
     settings: dict[str, Any],
 ) -> None:
     entered: AbstractAsyncContextManager[Handler] = (
@@ -320,6 +327,7 @@ async def _work(
         # A command or a request cannot crash the worker.
         worker = HostedWorker(client, queue, handler, isolate_crashes=False, **settings)
         worker.observe(probe)
+        worker.until_empty = until_empty
         await worker.run(grace_ms=drain_ms)
 
 

@@ -165,8 +165,8 @@ def declare(
     """Make the cluster's periodic jobs, limits and tasks match what these modules declare, now.
 
     Workers declare these themselves, but never remove one, and wait before they return to an
-    earlier version. This command does both. It also undoes edits and cancellations, but not pauses.
-    Changing a limit needs the role `admin`.
+    earlier version. This command does both. It also undoes edits and cancellations of jobs, but not
+    pauses or an operator's limits. Changing a limit needs the role `admin`.
     """
 
     async def send(client: Client) -> list[DeclarationResult]:

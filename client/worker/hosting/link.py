@@ -83,9 +83,9 @@ class Status(msgspec.Struct, frozen=True):
     """What a process tells its supervisor.
 
     "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
-    that the cluster instructed it to exit. "retiring" asks for a replacement while it finishes its
-    jobs, and "leaving" names the handlers that end only when it does. "health" carries a
-    `report`, if the worker has a health endpoint.
+    that the cluster instructed it to exit or its queues are empty. "retiring" asks for a
+    replacement while it finishes its jobs, and "leaving" names the handlers that end only when it
+    does. "health" carries a `report`, if the worker has a health endpoint.
     """
 
     state: Literal["ready", "failed", "refused", "terminated", "retiring", "leaving", "health"]

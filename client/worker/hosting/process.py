@@ -35,6 +35,7 @@ from timeball.client.worker.hosting.hooks import Hook, call_hook
 from timeball.client.worker.hosting.link import EXIT_S, Abandoned, Status, SupervisorLink
 from timeball.client.worker.hosting.locations import innermost, summary
 from timeball.client.worker.hosting.supervisor import Supervisor
+from timeball.client.worker.hosting.until_empty import stop_when_empty
 from timeball.client.worker.session import Session
 from timeball.client.worker.signals import on_stop_signal
 from timeball.client.worker.worker import Worker
@@ -63,6 +64,8 @@ class HostedWorker(Worker):
     """A worker whose signals `WorkerProcess` handles."""
 
     _probe: Probe | None = None
+    until_empty = False
+    """Whether it stops when its queues are empty. Set it before the start."""
 
     def observe(self, probe: Probe | None) -> None:
         """Let a probe watch this worker, before it starts."""
@@ -96,6 +99,9 @@ class HostedWorker(Worker):
         session = super()._start()
         if self._probe is not None:
             self._probe.watch(session, self._queues)
+        if self.until_empty:
+            watch = asyncio.create_task(stop_when_empty(session, self.client, self.name))
+            session.task.add_done_callback(lambda _: watch.cancel())
         return session
 
 

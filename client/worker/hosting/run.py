@@ -74,6 +74,7 @@ def run_worker(
     api_key_file: FilePath | None = None,
     ca_file: FilePath | None = None,
     health: str | None = None,
+    until_empty: bool = False,
 ) -> None:
     """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
 
@@ -90,6 +91,8 @@ def run_worker(
         max_jobs: Replace a process after this many jobs.
         max_memory_bytes: Replace a process whose resident memory exceeds this after a job.
         reload: Replace the processes when a source file changes. For development.
+        until_empty: Also return once no job of the queues runs, and none that is due can start
+            here. It waits for rate limits, but not for pauses or for jobs that are due later.
         on_startup: Plain or async functions that each process calls before it claims jobs.
         on_shutdown: Functions that each process calls after its last job, in reverse order.
         middleware: As for `Worker`. An item may also be a reference such as "myapp.tasks:timed".
@@ -160,6 +163,7 @@ def run_worker(
                 ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error
+            worker.until_empty = until_empty
             worker.declare_for(application.modules, force=reload and first)
             if link is not None and link.slot > 1:
                 worker.leave_outboxes()

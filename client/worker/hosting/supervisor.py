@@ -9,7 +9,7 @@ connection or thread with another. The first one starts alone: broken code is re
     failed to start, and none ever has      the supervisor fails
     failed to start, with `reload`          a new one when a file changes
     refused by the cluster                  the supervisor stops the others and fails
-    instructed to terminate                 none; the supervisor exits after the last
+    terminated, or its queues are empty     none; the supervisor exits after the last
 
 The process of the lowest remaining slot relays the outboxes.
 

@@ -10,6 +10,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.declarations.code import CodeReconciler, Step
 from timeball.cluster.api.declarations.reconcile import Reconciler
+from timeball.cluster.api.declarations.unapplied import reports_unapplied
 from timeball.cluster.api.parsing.job_changes import require_name_prefix
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
@@ -68,10 +69,12 @@ async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
     problems=(NotFound, Conflict),
 )
-async def declare_schedules(call: ApiCall) -> messages.SchedulesDeclared:
+@reports_unapplied(lambda body: {x.name: ("schedule", x.name, x.job.queue) for x in body.jobs})
+async def declare_schedules(
+    call: ApiCall, body: messages.ScheduleDeclaration
+) -> messages.SchedulesDeclared:
     """Plan every job before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
-    body: messages.ScheduleDeclaration = call.body()
     _check_jobs(call, body.jobs)
     for declared in body.jobs:
         require_name_prefix(call, declared.name, declared.job.queue)

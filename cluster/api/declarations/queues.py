@@ -12,10 +12,11 @@ from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import DeclarationResult
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.declarations.unapplied import Subjects, reports_unapplied
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.services.limits import overridden_settings
 from timeball.cluster.services.node import HOLD_S
-from timeball.cluster.services.queues import queue_rate, stored_rate
+from timeball.cluster.services.queues import queue_rate, settings_of, stored_rate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.named_limits import Allowance, LimitDefinition
@@ -40,6 +41,11 @@ _REFUSALS = {
 }
 
 
+def _subjects(body: messages.QueueDeclarations) -> Subjects:
+    limits = {f"limit {one.name}": ("limit", one.name, "") for one in body.limits or ()}
+    return {one.queue: ("queue", one.queue, one.queue) for one in body.queues} | limits
+
+
 @endpoints.post(
     "/v1/queues",
     summary="Declare the queue limits and named limits of a program's code",
@@ -48,10 +54,12 @@ _REFUSALS = {
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each queue.")},
     problems=(NotFound,),
 )
-async def declare_queues(call: ApiCall) -> messages.SchedulesDeclared:
+@reports_unapplied(_subjects)
+async def declare_queues(
+    call: ApiCall, body: messages.QueueDeclarations
+) -> messages.SchedulesDeclared:
     """Any of these roles may confirm a declaration. Only `admin` may change a queue."""
     services = call.services
-    body: messages.QueueDeclarations = call.body()
     for index, declared in enumerate(body.queues):
         call.require_access(declared.queue)
         services.require_queue(declared.queue, f"queues[{index}].")
@@ -94,11 +102,9 @@ async def _declare(
     if limits == known.limits:
         if known.app and not body.dry_run:
             holds.confirm(hold)
-        configured = state.configured.get(queue)
-        names = known.overridden_in(configured.settings if configured else DEFAULT_QUEUE_SETTINGS)
-        if not (names and body.force):
-            detail = f"an operator has changed {', '.join(names)}" if names else ""
-            return DeclarationResult(queue, "unchanged", detail=detail)
+        names = known.overridden_in(settings_of(services, queue)[0])
+        if not (names and body.force and state.level < feature_levels.LASTING_OVERRIDES):
+            return DeclarationResult(queue, "unchanged", detail=_overridden(names))
     elif holds.is_held(hold) and not body.force:
         if known.app == app and limits in known.superseded:
             return _superseded(queue)
@@ -114,7 +120,11 @@ async def _declare(
             return DeclarationResult(queue, "refused", detail=_REFUSALS[status])
     if limits == DEFAULT_QUEUE_SETTINGS:
         return DeclarationResult(queue, "removed")
-    return DeclarationResult(queue, "changed" if known.has_limits else "created")
+    names = state.declarations.queues.get(queue, known).overridden_in(
+        settings_of(services, queue)[0]
+    )
+    detail = _overridden(names)
+    return DeclarationResult(queue, "changed" if known.has_limits else "created", detail=detail)
 
 
 async def _declare_limit(
@@ -127,14 +137,12 @@ async def _declare_limit(
     rate = None if declared.rate_limit is None else stored_rate(declared.rate_limit, state.level)
     allowance = Allowance(declared.max_concurrency or 0, rate)
     known = state.limits.definitions.get(name) or LimitDefinition(name)
+    detail = _overridden(overridden_settings(known.override))
     if allowance == known.declared:
         if not body.dry_run:
             holds.confirm(subject)
-        names = overridden_settings(known.override)
-        if not (names and body.force):
-            detail = f"an operator has changed {', '.join(names)}" if names else ""
-            return DeclarationResult(subject, "unchanged", detail=detail)
-    elif known.declared is not None and holds.is_held(subject) and not body.force:
+        return DeclarationResult(subject, "unchanged", detail=detail)
+    if known.declared is not None and holds.is_held(subject) and not body.force:
         if known.app != declared.app:
             return _contested(subject, known.app)
         if allowance in known.superseded:
@@ -143,11 +151,11 @@ async def _declare_limit(
         return DeclarationResult(subject, "refused", detail=obstacle)
     if not body.dry_run:
         holds.confirm(subject)
-        declare = DeclareLimit(name, declared.app, allowance, known.declared, body.force)
+        declare = DeclareLimit(name, declared.app, allowance, known.declared)
         status = await services.propose(call.audited(declare, emits_event=True))
         if status in _REFUSALS:
             return DeclarationResult(subject, "refused", detail=_REFUSALS[status])
-    return DeclarationResult(subject, "created" if known.declared is None else "changed")
+    return DeclarationResult(subject, "changed" if known.declared else "created", detail=detail)
 
 
 def _undeclared_limits(
@@ -161,6 +169,10 @@ def _undeclared_limits(
         for name, known in call.services.state.limits.definitions.items()
         if (app := known.app) in apps and name not in declared and call.may_use_limit(name)
     ]
+
+
+def _overridden(names: tuple[str, ...]) -> str:
+    return f"an operator has changed {', '.join(names)}" if names else ""
 
 
 def _superseded(subject: str) -> DeclarationResult:

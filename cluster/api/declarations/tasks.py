@@ -12,6 +12,7 @@ from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages import DeclarationResult, DeclarationStatus
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.declarations.unapplied import reports_unapplied
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.services.node import HOLD_S, all_results
@@ -42,10 +43,12 @@ _REFUSALS = {
     replies={200: Reply(messages.SchedulesDeclared, "One result per task, then those pruned.")},
     problems=(Conflict,),
 )
-async def declare_tasks(call: ApiCall) -> messages.SchedulesDeclared:
+@reports_unapplied(lambda body: {x.name: ("task", x.name, x.queue) for x in body.tasks})
+async def declare_tasks(
+    call: ApiCall, body: messages.TaskDeclarations
+) -> messages.SchedulesDeclared:
     """Plan every task before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
-    body: messages.TaskDeclarations = call.body()
     for index, declared in enumerate(body.tasks):
         call.require_access(declared.queue, f"tasks[{index}].")
     services.require_level(feature_levels.DECLARED_TASKS, "declaring tasks")

@@ -18,6 +18,7 @@ from timeball.client.messages import ClusterView, Finding, FindingList, Severity
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.consistency import wait_until_fresh
+from timeball.cluster.api.declarations.unapplied import unapplied
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
@@ -26,6 +27,7 @@ from timeball.cluster.api.endpoints.schedules import list_schedules
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.log_time import format_duration
+from timeball.cluster.services.limits import overridden_settings
 from timeball.cluster.services.queues import wait_reason
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.wire.query import Parameter, QueryString
@@ -97,6 +99,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
         *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
         *check_queues(queues, now_ms),
         *_check_limits(call),
+        *unapplied(call),
         *check_schedules(schedules),
         *check_dead_letters(dead, handled),
         *check_notifications(await read(list_rules)),
@@ -104,7 +107,12 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
 
 
 def _check_limits(call: ApiCall) -> Iterator[Finding]:
-    """Report the named limits that jobs wait for, and that nothing has declared."""
+    """Report the named limits that are overridden, or that jobs wait for and nothing declares."""
+    for name, known in call.services.state.limits.definitions.items():
+        names = overridden_settings(known.override) if known.declared else ()
+        if names and call.may_use_limit(name):
+            detail = _describe_override(names, f"limits clear {name}")
+            yield Finding("warning", f"Limit {name} is overridden", detail, "limits", name)
     for name, count in call.services.dispatcher.waiting_by_limit().items():
         if (
             count
@@ -113,6 +121,10 @@ def _check_limits(call: ApiCall) -> Iterator[Finding]:
         ):
             detail = f"Due jobs that wait for it: {count:,}. Start a worker of the app that has it."
             yield Finding("critical", f"Limit {name} is not declared", detail, "limits", name)
+
+
+def _describe_override(names: tuple[str, ...], command: str) -> str:
+    return f"An operator has set {', '.join(names)}. It stays until `timeball {command}`."
 
 
 def _knows_workers(call: ApiCall) -> bool:
@@ -245,7 +257,7 @@ def unchecked(what: str, why: str) -> Finding:
 
 
 def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
-    """Find queues that are paused, or whose due executions have waited for long."""
+    """Find queues that are paused or overridden, or whose due executions have waited for long."""
     if any(queue.ready is None for queue in page.queues):
         yield unchecked("backlog of the queues", "Only the leader knows it.")
     for queue in page.queues:
@@ -254,6 +266,9 @@ def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
         backlog = ""
         if queue.ready:
             backlog = f"{queue.ready:,} due, the oldest for {format_duration(max(waited_ms, 0))}."
+        if queue.overridden:
+            detail = _describe_override(queue.overridden, f"queue clear-limits {queue.name}")
+            yield found("warning", f"The limits of queue {queue.name} are overridden", detail)
         if queue.state == "paused":
             yield found("warning", f"Queue {queue.name} is paused", backlog)
         elif waited_ms >= LONG_WAIT_MS and (reason := wait_reason(queue, now_ms)):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PreconditionFailed
+from timeball.client.errors import Conflict, InvalidRequest, PreconditionFailed
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.errors import BEYOND_LIMITS
@@ -27,7 +28,7 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import ACTIVE, DRAINING, PAUSED, QueueChange, RateLimit
-from timeball.cluster.wire.query import CURSOR, LIMIT, count_fitting
+from timeball.cluster.wire.query import CURSOR, LIMIT, count_fitting, text_filter
 
 endpoints = Endpoints("queues")
 
@@ -35,6 +36,8 @@ _TOO_MANY = (
     "the limit of queues with custom settings is reached: reset some of them to the defaults"
     " with an empty PUT"
 )
+_VERSION = text_filter("version", 1, 255, "Count the due jobs for this version, such as shop@1.4.")
+_WORKER = text_filter("worker", 1, 255, "Also return `is_empty` for the worker with this name.")
 _NO_RATE = RateLimit(0, 0, 0)
 """In a change, removes the rate limit."""
 _CONFIGURES: dict[str, Any] = {
@@ -45,7 +48,7 @@ _CONFIGURES: dict[str, Any] = {
             messages.QueueDetails, "The updated queue. The ETag versions its settings.", ("ETag",)
         )
     },
-    "problems": (PreconditionFailed, LIMIT_REACHED),
+    "problems": (PreconditionFailed, Conflict, LIMIT_REACHED),
 }
 """What all endpoints that change settings declare."""
 
@@ -92,6 +95,27 @@ async def get_queue(call: ApiCall) -> HandlerResult:
     return with_etag(call.request, view, etag_of(version), services.state.level)
 
 
+@endpoints.get(
+    "/v1/queues/{queue}/slots",
+    summary="Count the slots that a queue can use now, for an autoscaler",
+    permission=permissions.WORK_OR_READ,
+    kind="leader",
+    parameters=(_VERSION, _WORKER),
+    replies={200: Reply(messages.QueueSlots, "The counts; 0 for a queue that has had no job.")},
+)
+async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
+    """Without a leader it fails, because 0 would stop the workers."""
+    dispatcher, name = call.services.dispatcher, _parse_name(call)
+    version, worker = call.query.text(_VERSION) or "", call.query.text(_WORKER)
+    while dispatcher.is_loading:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    count = dispatcher.count_slots(name, version)
+    running, is_empty = count.running(), None
+    if worker is not None:
+        is_empty = not (running or dispatcher.count_slots(name).awaits(worker))
+    return messages.QueueSlots(running + count.startable(), running, is_empty)
+
+
 @endpoints.put(
     "/v1/queues/{queue}",
     summary="Replace a queue's settings; omitted ones get their defaults",
@@ -136,7 +160,9 @@ async def update_queue(call: ApiCall) -> HandlerResult:
         -1 if body.max_pending is unset else body.max_pending or 0,
         -1 if body.max_bytes is unset else body.max_bytes or 0,
     )
-    return await _configure(call, change)
+    if body.reset:
+        call.services.require_level(feature_levels.LASTING_OVERRIDES, "`reset`")
+    return await _configure(call, change, bool(body.reset))
 
 
 def _declare_state_change(verb: str, state: str, summary: str) -> None:
@@ -159,7 +185,7 @@ _declare_state_change("drain", DRAINING, "Drain a queue: reject new jobs, but ru
 _declare_state_change("resume", ACTIVE, "Resume a paused or draining queue")
 
 
-async def _configure(call: ApiCall, change: QueueChange) -> HandlerResult:
+async def _configure(call: ApiCall, change: QueueChange, reset: bool = False) -> HandlerResult:
     reject_conditions(call.request, IF_NONE_MATCH)
     name = _parse_name(call)
     condition = parse_if_match(call.request)
@@ -170,7 +196,8 @@ async def _configure(call: ApiCall, change: QueueChange) -> HandlerResult:
         if required is None:
             raise _version_mismatch(name, current)
         version = required
-    result = await Write(call, QueueConfigured).propose(ConfigureQueue(name, version, change))
+    configure = ConfigureQueue(name, version, change, reset)
+    result = await Write(call, QueueConfigured).propose(configure)
     match result.status:
         case ChangeStatus.CHANGED | ChangeStatus.UNCHANGED:
             view = queue_view(call.services, name, result.settings, result.version)

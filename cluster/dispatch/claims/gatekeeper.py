@@ -161,7 +161,7 @@ class Gatekeeper:
         if not lane.is_offered:
             return False  # an earlier one that the claim took has become the lane's head
         lane.is_offered = False
-        queue.offered -= 1
+        queue.withdraw(lane)
         queue.claimed.add(lane.needs)
         return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
 
@@ -223,6 +223,17 @@ class Gatekeeper:
         totals = self._queues.get(queue)
         lanes = [] if totals is None else [x for x in self._lanes.values() if x.queue is totals]
         return sum([lane.size - 1 for lane in lanes if lane.is_offered and lane.needs[1] == task])
+
+    def delayed(self, queue: str, now_ms: int) -> set[Needs]:
+        """Return the needs of the lanes that wait only for time to pass, or for others to end."""
+        totals, found = self._queues.get(queue), set()
+        for lane in () if totals is None else self._lanes.values():
+            if lane.queue is totals and lane.head is not None and not lane.is_offered:
+                obstacles = self._state.limit_obstacles(lane.head.execution, now_ms)
+                is_passing = {one.reason for one in obstacles} <= set(_PASSING)
+                if is_passing and self._has_key(lane.head.execution):
+                    found.add(lane.needs)
+        return found
 
     # Running leases that wait for an `ACQUIRE`.
 
@@ -312,7 +323,7 @@ class Gatekeeper:
             else:
                 break
         offers, self._offers = self._offers, {}
-        return self._ready.push(offers) if offers else ()
+        return self._ready.push(offers, as_heads=True) if offers else ()
 
     def _review(self, gate: Gate, now_ms: int) -> bool:
         """Let the next lane leave a gate, and return True. If none can, set the gate's timer."""
@@ -349,7 +360,7 @@ class Gatekeeper:
                     break
                 lane.promised += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
-            lane.queue.offered += 1
+            lane.queue.offer(lane)
             self._offers[lane.head.execution] = None
 
     def _gathers(self, lane: Lane, now_ms: int) -> bool:
@@ -450,7 +461,7 @@ class Gatekeeper:
         self._leave_gate(lane)
         self._withdraw_promise(lane)
         if lane.is_offered and lane.queue is not None and lane.head is not None:
-            lane.queue.offered -= 1
+            lane.queue.withdraw(lane)
             self._offers.pop(lane.head.execution, None)
             self._ready.discard(lane.head.execution)
         lane.is_offered = False
@@ -551,6 +562,8 @@ class Gatekeeper:
         """Break the reference cycles now, because the garbage collector rarely visits old ones."""
         for lane in self._lanes.values():
             lane.clear()
+        for queue in self._queues.values():
+            queue.offers.clear()
         self._lanes.clear()
         self.entries.clear()
 

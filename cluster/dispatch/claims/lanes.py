@@ -134,6 +134,8 @@ class QueueLanes:
         self.total = 0
         self.offered = 0
         """The heads that are in the ready queue."""
+        self.offers: dict[Needs, dict[Lane, None]] = {}
+        """Their lanes."""
         self.for_keys = self.for_limits = 0
         """The executions of the lanes that wait at a concurrency key, and at a named limit."""
         self.for_batches = 0
@@ -151,6 +153,18 @@ class QueueLanes:
     def behind_offers(self) -> int:
         """The executions that may follow the offered heads at once."""
         return self.total - self.offered - self.for_keys - self.for_limits - self.for_batches
+
+    def offer(self, lane: Lane) -> None:
+        """Count a lane whose head goes into the ready queue."""
+        self.offered += 1
+        self.offers.setdefault(lane.needs, {})[lane] = None
+
+    def withdraw(self, lane: Lane) -> None:
+        """Undo `offer`."""
+        self.offered -= 1
+        del self.offers[lane.needs][lane]
+        if not self.offers[lane.needs]:
+            del self.offers[lane.needs]
 
     def add(self, due_ms: int) -> None:
         """Count an execution."""

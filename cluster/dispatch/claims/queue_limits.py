@@ -273,7 +273,7 @@ class QueueLimits:
                 entry = self.gates.entries.get(execution)
                 count = 1 if entry is None else entry.lane.batch_count
                 if request.batches and taken and count > 1 and looked + count - 1 > looks:
-                    self._ready.push((execution,))  # for a claim that can take it whole
+                    self._ready.push((execution,), as_heads=True)  # for a claim that takes it whole
                     return taken, looked
                 if not self.gates.admit(execution, now_ms):
                     continue

@@ -11,6 +11,8 @@ from timeball.cluster.dispatch.claims.lanes import Needs, QueueLanes
 from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.state.apply.queues import is_resumption
+from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -47,6 +49,10 @@ class ReadyWork:
         """The queues that have due executions in lanes. The `Gatekeeper` pushes only the heads."""
         self.unlike: dict[Execution, tuple[str, ...]] = {}
         """The further tags that declined executions require; see `declines`."""
+        self.keyed: dict[str, dict[Needs, dict[tuple[str, KeyRight], int]]] = {}
+        """The ready executions outside lanes, by queue, needs, concurrency key and right to it."""
+        self._counted: dict[Execution, tuple[str, Needs, str, KeyRight]] = {}
+        """Where each is counted in `keyed`. Its job may change before it is discarded."""
 
     def needs(self, execution: Execution) -> Needs:
         """Return what an execution needs of a claim."""
@@ -55,7 +61,7 @@ class ReadyWork:
             return tuple(sorted(needs[0] + self.unlike[execution])), needs[1]
         return needs
 
-    def push(self, executions: Iterable[Execution]) -> Iterable[str]:
+    def push(self, executions: Iterable[Execution], as_heads: bool = False) -> Iterable[str]:
         """Add due executions that are not ready yet, and return the names of their queues."""
         partitions = self.partitions
         plain: dict[str, ReadyQueue[Execution]] = {}
@@ -91,6 +97,8 @@ class ReadyWork:
                 latest_partition = partition = partition_of(key, partitions)
             priority = job.priority if one_shot else definition_of(execution).priority
             queue.push(execution, partition, priority, execution.due_ms, execution.sequence)
+            if not (is_plain or as_heads) and job.options.concurrency_key:
+                self._count_key(execution, (requires, task))
             if is_resumption(execution):
                 if name not in self._resumptions:
                     self._resumptions[name] = ReadySets(partitions)
@@ -108,6 +116,7 @@ class ReadyWork:
         if ready is None or not ready.discard(execution, requires, task):
             return False
         self._discard_from(self._resumptions.get(job.queue), (execution,))
+        self._uncount_keys((execution,))
         self._drop_if_idle(job.queue, ready)
         return True
 
@@ -140,6 +149,7 @@ class ReadyWork:
                 max_bytes -= delivery_bytes(execution)
         everything = self._queues[queue]
         self._discard_from(everything if only_resumptions else self._resumptions.get(queue), taken)
+        self._uncount_keys(taken)
         self._drop_if_idle(queue, everything)
         return taken
 
@@ -186,6 +196,23 @@ class ReadyWork:
         ]
         known = [time_ms for time_ms in times if time_ms is not None]
         return min(known) if known else None
+
+    def _count_key(self, execution: Execution, needs: Needs) -> None:
+        job = execution.job
+        key, right = job.options.concurrency_key, key_right(execution)
+        self._counted[execution] = (job.queue, needs, key, right)
+        add_count(self.keyed.setdefault(job.queue, {}).setdefault(needs, {}), (key, right), 1)
+
+    def _uncount_keys(self, executions: Iterable[Execution]) -> None:
+        for execution in executions if self._counted else ():
+            if execution in self._counted:
+                queue, needs, key, right = self._counted.pop(execution)
+                by_needs = self.keyed[queue]
+                add_count(by_needs[needs], (key, right), -1)
+                if not by_needs[needs]:
+                    del by_needs[needs]
+                if not by_needs:
+                    del self.keyed[queue]
 
     def _queue_named(self, name: str) -> ReadySets[Execution]:
         queue = self._queues.get(name)

@@ -12,6 +12,7 @@ from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
 from timeball.cluster.state.indexes.registries import task_size
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import (
     MAX_DECLARATIONS,
     MAX_SUPERSEDED,
@@ -83,10 +84,13 @@ def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
             return ChangeStatus.FULL
     configured = store.configured.get(name)
     settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
+    is_lasting = store.level >= feature_levels.LASTING_OVERRIDES
+    if is_lasting:
+        new = replace(new, overrides=before.overrides_in(settings))
     for field in LIMITS:
         old, wanted, actual = (getattr(each, field) for each in (before.limits, limits, settings))
-        # An operator's value stays, unless the code now asks for another one.
-        if actual == old or (wanted and (operation.force or wanted != old)):
+        lifts = not is_lasting and wanted and (operation.force or wanted != old)
+        if lifts or (actual == old and field not in new.overrides):
             settings = replace(settings, **{field: wanted})
     if replace_settings(store, name, settings).status is ChangeStatus.FULL:
         return ChangeStatus.FULL
@@ -131,5 +135,6 @@ def is_valid_queue_declaration(declaration: QueueDeclaration) -> bool:
         len(declaration.app) <= MAX_QUEUE_CHARS
         and len(declaration.superseded) <= MAX_SUPERSEDED_LIMITS
         and declaration.limits.state == ACTIVE
+        and set(declaration.overrides) <= set(LIMITS)
         and is_valid_queue(declaration.queue, declaration.limits)
     )

@@ -29,19 +29,13 @@ from timeball.cluster.state.store import Store
 def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
     """Record what the code declares, if the leader's decision was based on the current state."""
     before = store.limits.definitions.get(operation.name) or LimitDefinition(operation.name)
-    old, new, override = before.declared, operation.allowance, before.override
+    old, new = before.declared, operation.allowance
     if old != operation.expected:
         return ChangeStatus.UNCHANGED if old == new else ChangeStatus.OTHER_VERSION
-    # An operator's value stays, unless the code now asks for another one.
-    known = Allowance() if old is None or operation.force else old
-    if new.max_concurrency not in (0, known.max_concurrency):
-        override = replace(override, max_concurrency=-1)
-    if new.rate_limit not in (None, known.rate_limit):
-        override = replace(override, rate_limit=None)
     earlier = [each for each in (old, *before.superseded) if each is not None and each != new]
     superseded = tuple(earlier[:MAX_SUPERSEDED_LIMITS])
     changes = {"app": operation.app, "declared": new, "superseded": superseded}
-    return _define(store, replace(before, override=override, **changes))
+    return _define(store, replace(before, **changes))
 
 
 def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:

@@ -12,13 +12,16 @@ give theirs back.
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.counts import ConfiguredQueue
 from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
 )
@@ -26,12 +29,15 @@ from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
     DEFAULT_QUEUE_SETTINGS,
     DRAINING,
+    LIMITS,
     PAUSED,
     QueueChange,
     QueueSettings,
 )
 from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
+
+_DELIVERY_LIMITS: Final = ("max_concurrency", "max_concurrency_per_key", "rate_limit")
 
 
 def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
@@ -42,7 +48,38 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     before = DEFAULT_QUEUE_SETTINGS if known is None else known.settings
     if operation.version not in (-1, version):
         return QueueConfigured(ChangeStatus.OTHER_VERSION, version, before)
-    return replace_settings(store, name, _changed(before, operation.change))
+    declared = store.declarations.queues.get(name)
+    if operation.reset:
+        before = _cleared(before, DEFAULT_QUEUE_SETTINGS if declared is None else declared.limits)
+    result = replace_settings(store, name, _changed(before, operation.change))
+    is_applied = result.status in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
+    if is_applied and declared is not None and store.level >= feature_levels.LASTING_OVERRIDES:
+        overrides = _overrides(declared, operation, result.settings)
+        store.declarations.queues[name] = replace(declared, overrides=overrides)
+    return result
+
+
+def _cleared(settings: QueueSettings, declared: QueueSettings) -> QueueSettings:
+    """Quotas and archive limits that no code declares stay: their defaults might delete history."""
+    for name in LIMITS:
+        if getattr(declared, name) or name in _DELIVERY_LIMITS:
+            settings = replace(settings, **{name: getattr(declared, name)})
+    return settings
+
+
+def _overrides(
+    declared: QueueDeclaration, operation: ConfigureQueue, settings: QueueSettings
+) -> tuple[str, ...]:
+    """Removing a limit that no code declares overrides nothing."""
+    kept = () if operation.reset else declared.overrides
+    return tuple(
+        [
+            name
+            for name in LIMITS
+            if name in kept or getattr(operation.change, name) not in (-1, None)
+            if getattr(settings, name) or getattr(declared.limits, name)
+        ]
+    )
 
 
 def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueConfigured:

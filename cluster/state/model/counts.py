@@ -58,6 +58,7 @@ class QueueCounts:
     """The number of jobs that require each non-empty tag set."""
     tasks: dict[str, int] = field(default_factory=dict)
     """The number of jobs of each task."""
+    batch_jobs: int = 0
 
     def count_options(self, options: Options, one: int) -> None:
         """Add (1) or remove (-1) a job with these options."""
@@ -65,6 +66,8 @@ class QueueCounts:
             add_count(self.tasks, task, one)
         if requires := options.requires:
             add_count(self.requirements, requires, one)
+        if options.batch is not None:
+            self.batch_jobs += one
 
     @property
     def leased_to_workers(self) -> int:

@@ -49,6 +49,13 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The defaults after a removal."""
     superseded: tuple[QueueSettings, ...] = ()
     """The limits that were declared before, newest first."""
+    overrides: tuple[str, ...] = ()
+    """The names of the limits that an operator has set, even to their declared values."""
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as snapshots store them: without `overrides`, if there are none."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.overrides else fields[:-1]
 
     @property
     def has_limits(self) -> bool:
@@ -56,9 +63,16 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.limits != DEFAULT_QUEUE_SETTINGS
 
     def overridden_in(self, actual: QueueSettings) -> tuple[str, ...]:
-        """Return the names of the declared limits that have other values in `actual`."""
-        declared = [name for name in LIMITS if getattr(self.limits, name)]
-        return tuple(one for one in declared if getattr(self.limits, one) != getattr(actual, one))
+        """Return the names of the declared limits for which an operator's value is in effect."""
+        return tuple(name for name in self.overrides_in(actual) if getattr(self.limits, name))
+
+    def overrides_in(self, actual: QueueSettings) -> tuple[str, ...]:
+        """Return `overrides`, and the names of the other limits that differ in `actual`.
+
+        An operator has set those before the queue was declared, or below `LASTING_OVERRIDES`.
+        """
+        differing = [name for name in LIMITS if getattr(self.limits, name) != getattr(actual, name)]
+        return tuple(name for name in LIMITS if name in self.overrides or name in differing)
 
 
 class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):

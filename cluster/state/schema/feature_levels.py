@@ -108,3 +108,5 @@ BATCH_JOBS: Final = 14  # several jobs share a call, and its loss uses none of t
 DECLARED_TASKS: Final = 14  # their options and the schemas of their arguments
 
 AUDIT_LOG: Final = 14
+
+LASTING_OVERRIDES: Final = 14  # no declaration lifts a limit that an operator has set

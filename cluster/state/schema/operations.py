@@ -474,10 +474,11 @@ class ConfigureQueue(AdminOperation, frozen=True, tag=22):
     queue: str
     version: int
     change: QueueChange
+    reset: bool = False  # first clear the overrides
 
     def required_level(self) -> int:
         """Return the level that the change needs."""
-        return self.change.required_level()
+        return feature_levels.LASTING_OVERRIDES if self.reset else self.change.required_level()
 
 
 class SkipExpired(Operation, frozen=True, tag=23):
@@ -985,7 +986,7 @@ class Scoped(Operation, frozen=True, tag=70):
 
 
 class DeclareQueue(AdminOperation, frozen=True, tag=71):
-    """Set the limits whose declared value changes; with `force`, all. Result: `ChangeStatus`."""
+    """Set the limits of a queue that no operator has overridden. Result: `ChangeStatus`."""
 
     LEVEL = feature_levels.DECLARED_QUEUES
 
@@ -993,7 +994,7 @@ class DeclareQueue(AdminOperation, frozen=True, tag=71):
     app: str
     limits: QueueSettings
     expected: QueueSettings  # the declared limits that the leader saw
-    force: bool = False
+    force: bool = False  # below `LASTING_OVERRIDES`, it also sets the overridden ones
 
     def required_level(self) -> int:
         """Return the level that its rate limit needs."""
@@ -1062,8 +1063,7 @@ class ContinueExecution(AdminOperation, frozen=True, tag=85):
 class DeclareLimit(AdminOperation, frozen=True, tag=90):
     """Create a named limit, or change what is declared for it. Result: `ChangeStatus`.
 
-    An operator's value for the whole limit stays, unless the declared one changes or `force` is
-    set. Those for single keys always stay.
+    What an operator has set stays.
     """
 
     LEVEL = feature_levels.NAMED_LIMITS
@@ -1072,7 +1072,6 @@ class DeclareLimit(AdminOperation, frozen=True, tag=90):
     app: str
     allowance: Allowance
     expected: Allowance | None  # what the leader saw declared
-    force: bool = False
 
 
 class ConfigureLimit(AdminOperation, frozen=True, tag=91):

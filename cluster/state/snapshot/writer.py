@@ -145,7 +145,7 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.BULK_ACTIONS: iter(store.bulk_actions),
         sections.NOTIFICATION_RULES: [rule.stored() for rule in store.notification_rules.values()],
         sections.STAGED_LETTER: store.staged_letter,
-        sections.DECLARED_QUEUES: list(store.declarations.queues.values()),
+        sections.DECLARED_QUEUES: [one.stored() for one in store.declarations.queues.values()],
         sections.SERVED_QUEUES: list(store.served),
         sections.STORE_USES: list(store.store_uses.values()),
         sections.LIMITS: store.limits.records(),

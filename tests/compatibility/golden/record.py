@@ -32,7 +32,12 @@ from timeball.cluster.state.schema import (
 )
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
-from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
+from timeball.cluster.state.schema.declarations import (
+    Declaration,
+    QueueDeclaration,
+    StoreUse,
+    TaskDeclaration,
+)
 from timeball.cluster.state.schema.definitions import (
     At,
     Batch,
@@ -317,6 +322,11 @@ class Recorder:
                 operations.HoldLimit(name, key, delay_ms=rng.choice([0, 700]), shorten=paused),
                 operations.DeleteLimit(name),
             ]
+            queue = self.machine.declarations.queues.get(name) or QueueDeclaration(name)
+            limits = QueueSettings(max_concurrency=rng.randint(1, 3))
+            override = QueueChange(max_concurrency=rng.randint(-1, 3))
+            changes.append(operations.DeclareQueue(name, "app", limits, queue.limits, paused))
+            changes.append(operations.ConfigureQueue(name, -1, override, paused))
             task = TaskDeclaration(
                 name, rng.choice("pq"), "app", rng.choice(["", "1", "2"]), b"\x80"
             )

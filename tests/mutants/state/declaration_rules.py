@@ -9,11 +9,19 @@ QUEUES = "cluster/api/declarations/queues.py"
 RULES = (
     Mutant(
         "declared-queue-undoes-operator",
-        "A deploy leaves an operator's value of a limit that it does not change.",
+        "No deploy lifts a limit that an operator has set.",
         "cluster/state/apply/declarations.py::declare_queue",
-        "(operation.force or wanted != old)",
+        "not is_lasting and wanted",
+        "wanted",
+        ["test_operators_changes_stay_until_they_are_cleared"],
+    ),
+    Mutant(
+        "declared-queue-forgets-override",
+        "An override stays even while the declared value equals it.",
+        "cluster/state/apply/declarations.py::declare_queue",
+        "field not in new.overrides",
         "True",
-        ["test_operators_changes_stay_until_the_declared_value_changes"],
+        ["test_override_stays_while_deploys_pass_through_its_value"],
     ),
     Mutant(
         "declared-queue-old-wins",

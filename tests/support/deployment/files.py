@@ -48,9 +48,9 @@ def compose_services(directory: Path) -> dict[str, dict]:
     return json.loads(subprocess.check_output(command))["services"]
 
 
-def manifests() -> dict[tuple[str, str], dict]:
+def manifests(file: str = "kubernetes.yaml") -> dict[tuple[str, str], dict]:
     """Return the Kubernetes objects by kind and name."""
-    documents = yaml.safe_load_all((CONFIGS / "kubernetes.yaml").read_text("utf-8"))
+    documents = yaml.safe_load_all((CONFIGS / file).read_text("utf-8"))
     return {(each["kind"], each["metadata"]["name"]): each for each in documents}
 
 

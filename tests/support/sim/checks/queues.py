@@ -40,11 +40,22 @@ class Operator(Client):
             await asyncio.sleep(rng.expovariate(1 / MEAN_PAUSE_S))
             if around.true_ms() >= around.ends_ms:
                 break
-            await self._put(rng.choice(QUEUES), self._settings())
+            queue = rng.choice(QUEUES)
+            await self._put(queue, self._settings())
+            await self._check_slots(queue)
         for queue in QUEUES:
             while not await self._put(queue, messages.QueueSettings()):
                 pass
         self.ended.set()
+
+    async def _check_slots(self, queue: str) -> None:
+        view = await self.ask("GET", f"/v1/queues/{queue}", kind=messages.QueueDetails)
+        if not isinstance(view, messages.QueueDetails) or view.usable_slots is None:
+            return
+        most = view.leased + (0 if view.state == "paused" else view.ready or 0)
+        most = min(most, max(view.leased, view.max_concurrency or most))
+        if not 0 <= view.usable_slots <= most:
+            self.around.violated(f"usable slots: {view.usable_slots} is not within 0..{most}")
 
     def _settings(self) -> messages.QueueSettings:
         rng = self.rng

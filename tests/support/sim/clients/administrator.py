@@ -209,6 +209,11 @@ class Administrator(Client):
             await self._send("POST", "/v1/queues", messages.SchedulesDeclared, request)
         ).results
         queue = await self._read(path, messages.QueueDetails)
+        if queue.overridden:  # below `LASTING_OVERRIDES`, the declaration lifts the override
+            expect("the overridden limit", queue.max_concurrency, limit + 1)
+        if queue.overridden and result.status != "refused":
+            reset = messages.QueueUpdate(reset=True)
+            queue = await self._send("PATCH", path, messages.QueueDetails, reset)
         if result.status != "refused":  # the feature level may be too low
             expect("the declared limit", queue.max_concurrency, limit)
         self._queue_version = queue.version

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, NewJob, RateLimit, Worker, task
+from timeball.client import App, Every, NewJob, RateLimit, Worker, task
 from timeball.client.api import queues as queue_calls
 from timeball.client.errors import InvalidRequest, PermissionDenied, Unavailable
 from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSettings
@@ -68,6 +68,10 @@ async def declare(client, app, **flags):
     return [result.status for result in await client.declare_queues(request)]
 
 
+async def titles(client):
+    return [one.title for one in (await client.findings()).findings if one.subject != "cluster"]
+
+
 def warnings(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
@@ -101,7 +105,7 @@ async def test_every_limit_reaches_the_cluster():
     assert (queue.archive_keep_ms, queue.declared_by, queue.overridden) == (86_400_000, "shop", ())
 
 
-async def test_operators_changes_stay_until_the_declared_value_changes(cluster, caplog):
+async def test_operators_changes_stay_until_they_are_cleared(cluster, caplog):
     api = cluster.api
     await run_briefly(api, release(max_concurrency=5, max_concurrency_per_key=1))
     await api.update_queue("imports", state="paused", max_concurrency=2, max_pending=7)
@@ -113,7 +117,25 @@ async def test_operators_changes_stay_until_the_declared_value_changes(cluster, 
     assert (await api.queue("imports")).overridden == ("max_concurrency",)
     await run_briefly(api, release(max_concurrency=6))
     queue = await api.queue("imports")
+    assert (await limits(api), queue.state, queue.max_pending) == ((2, None), "paused", 7)
+    assert "The limits of queue imports are overridden" in await titles(api)
+    queue = await api.clear_queue_limits("imports")
     assert (await limits(api), queue.state, queue.max_pending) == ((6, None), "paused", 7)
+    assert await titles(api) == ["Queue imports is paused"]
+
+
+@pytest.mark.parametrize("is_declared_first", [True, False])
+async def test_override_stays_while_deploys_pass_through_its_value(cluster, is_declared_first):
+    api = cluster.api
+    if is_declared_first:
+        await declare(api, release(max_concurrency=2))
+    await api.update_queue("imports", max_concurrency=2)
+    for declared in (2, 50, 2, 9):
+        await declare(api, release(max_concurrency=declared), force=True)
+        assert await limits(api) == (2, None)
+    await declare(api, release(), force=True, prune=True)
+    assert await limits(api) == (2, None)
+    assert (await api.clear_queue_limits("imports")).max_concurrency is None
 
 
 async def test_repeating_a_declaration_writes_nothing_to_the_log(cluster):
@@ -124,14 +146,12 @@ async def test_repeating_a_declaration_writes_nothing_to_the_log(cluster):
     assert state.applied_index == before
 
 
-async def test_forced_declaration_undoes_a_changed_limit_but_not_a_pause(cluster):
+async def test_forced_declaration_undoes_neither_an_override_nor_a_pause(cluster):
     api, app = cluster.api, release(max_concurrency=5)
-    assert await declare(api, app) == ["created"]
+    assert await declare(api, app, dry_run=True) == await declare(api, app) == ["created"]
     await api.put_queue("imports", QueueSettings(state="paused"))
-    assert await declare(api, app, force=True, dry_run=True) == ["changed"]
-    assert await limits(api) == (None, None)
-    assert await declare(api, app, force=True) == ["changed"]
-    assert (await limits(api), (await api.queue("imports")).state) == ((5, None), "paused")
+    assert await declare(api, app, force=True) == ["unchanged"]
+    assert (await limits(api), (await api.queue("imports")).state) == ((None, None), "paused")
 
 
 async def test_old_worker_does_not_undo_new_limits_but_a_rollback_does(cluster, caplog):
@@ -208,10 +228,34 @@ async def test_worker_whose_key_may_not_change_queues_warns_and_works(caplog):
     await run_briefly(client, app, seconds=40)
     assert (app.peaks, await limits(nodes.client())) == ([1], (None, None))
     assert sum("lacks the role `admin`" in each for each in warnings(caplog)) == 1
+    assert await titles(nodes.client()) == ["The declaration of queue imports is not in effect"]
+    assert await titles(nodes.client(await nodes.create_key("other", "read", queues=["x"]))) == []
     with pytest.raises(PermissionDenied):
         await declare(nodes.client(await nodes.create_key("far", "admin", queues=["x"])), app)
     assert await declare(nodes.client(), app) == ["created"]
     assert await declare(client, app) == ["unchanged"]
+    assert await titles(nodes.client()) == []
+
+
+async def test_attention_list_has_each_kind_of_declaration_while_workers_repeat_it(cluster):
+    def version(number):
+        app = App("shop")
+        app.queue("default", max_concurrency=number)
+        app.limit("api", max_concurrency=number)
+
+        @app.task(name="report", schedule=Every(timedelta(hours=number)), priority=number)
+        async def report() -> None: ...
+
+        return app
+
+    api = cluster.api
+    async with Worker(api, tasks=version(1)):
+        await asyncio.sleep(1)
+        await run_briefly(api, version(2), seconds=20)
+        subjects = sorted(title.split()[3] for title in await titles(api))
+        assert subjects == ["limit", "queue", "schedule", "task"]
+    await asyncio.sleep(121)
+    assert not [title for title in await titles(api) if "declaration" in title]
 
 
 @virtual

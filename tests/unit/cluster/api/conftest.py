@@ -84,6 +84,9 @@ class Dispatch(Dispatcher):
     def queues_without_room(self) -> list[str]:
         return []
 
+    def usable_slots(self, queue):
+        return 0
+
     def held_back_by(self, queue: str) -> list[str]:
         return ["paused"]
 

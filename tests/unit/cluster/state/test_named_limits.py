@@ -173,16 +173,16 @@ def test_changed_rate_counts_the_earlier_costs(log):
     assert log.starts(api())
 
 
-def test_deploy_keeps_the_settings_of_keys_and_an_operators_value_that_it_does_not_change(log):
+def test_deploy_keeps_what_an_operator_has_set_until_it_is_cleared(log):
     log.declare(places=1, rate=TEN_A_SECOND)
     log.apply(op.ConfigureLimit("api", "gold", max_concurrency=9))
-    log.apply(op.ConfigureLimit("api", None, 2, RateLimit(5, 1_000, 0)))
-    faster = RateLimit(20, 1_000, 0)
-    log.declare(places=1, rate=faster)
-    assert log.usage("gold").allowance == Allowance(9, faster)
-    assert log.usage("other").allowance == Allowance(2, faster)
-    log.declare(places=1, rate=faster, force=True)
-    assert [log.usage(key).allowance.max_concurrency for key in ("gold", "other")] == [9, 1]
+    slower, faster = RateLimit(5, 1_000, 0), RateLimit(20, 1_000, 0)
+    log.apply(op.ConfigureLimit("api", None, 2, slower))
+    log.declare(places=3, rate=faster)
+    assert log.usage("gold").allowance == Allowance(9, slower)
+    assert log.usage("other").allowance == Allowance(2, slower)
+    log.apply(op.ConfigureLimit("api", None, reset=True))
+    assert log.usage("other").allowance == Allowance(3, faster)
     assert log.apply(op.DeclareLimit("api", "", Allowance(), None)) is ChangeStatus.OTHER_VERSION
 
 

@@ -34,6 +34,11 @@ export function queueControls(queue) {
       ? actionButton("Pause", subject, change("pause", "paused"))
       : dialogButton("Drain", subject, drainDialog),
     dialogButton("Edit", subject, () => editDialog(queue)),
+    Boolean(queue.overridden?.length) &&
+      actionButton("Clear override", subject, async () => {
+        await send("PATCH", path`v1/queues/${name}`, { reset: true });
+        return `Queue ${name} has its declared limits again.`;
+      }),
   ];
 }
 
@@ -45,13 +50,16 @@ function editDialog(queue) {
     const number = (/** @type {string} */ key) => (values[key] ? Number(values[key]) : null);
     const executions = number("executions");
     const per_ms = durationValue(values, "per") ?? undefined;
+    // Each value that is sent overrides the declared one, so send only those that changed.
     /** @type {Api.QueueUpdate} */
-    const update = {
-      max_concurrency: number("max_concurrency"),
-      max_concurrency_per_key: number("max_concurrency_per_key"),
-      rate_limit: executions === null ? null : { executions, per_ms, burst: number("burst") },
-    };
-    // A cluster that is being upgraded may not know this setting yet, so send it only if it changed.
+    const update = {};
+    for (const key of /** @type {const} */ (["max_concurrency", "max_concurrency_per_key"])) {
+      if (number(key) !== queue[key]) update[key] = number(key);
+    }
+    const entered = executions === null ? null : { executions, per_ms, burst: number("burst") };
+    const parts = (/** @type {Api.RateLimit | null} */ one) =>
+      String([one?.executions, one?.per_ms, one?.burst]);
+    if (parts(entered) !== parts(rate)) update.rate_limit = entered;
     const keepMs = durationValue(values, "keep");
     if (keepMs !== (queue.archive_keep_ms ?? null)) update.archive_keep_ms = keepMs;
     await send("PATCH", path`v1/queues/${name}`, update, { "If-Match": `"${queue.version}"` });
@@ -61,6 +69,7 @@ function editDialog(queue) {
   return formDialog(
     { title: `Limits of queue ${name}`, confirm: "Save", submit },
     html`
+      ${queue.declared_by && html`<p>A changed limit overrides the declared one until you clear it. No deploy lifts it.</p>`}
       <div class="pair">
         ${field("Running at once", "max_concurrency", queue.max_concurrency, limit)}
         ${field("Running per concurrency key", "max_concurrency_per_key", queue.max_concurrency_per_key, limit)}

@@ -38,7 +38,7 @@ function limitsText(queue) {
     queue.max_pending && `${count(queue.max_pending)} pending`,
     queue.max_bytes && `${bytes(queue.max_bytes)} in memory`,
     queue.declared_by && `declared by ${queue.declared_by}`,
-    queue.overridden?.length && "changed since",
+    queue.overridden?.length && "overridden",
   ]
     .filter(Boolean)
     .join(", ");
@@ -147,6 +147,7 @@ function queueDetails(queue) {
         ],
         ["Oldest due", duration(queue.waitedMs)],
         ["Running", running],
+        ["Usable slots", tally(queue.usable_slots ?? null)],
         ["Dead letters", dead],
         ["Memory", memoryUse(queue.used_bytes, queue.max_bytes, isNearQuota(queue))],
         ["Limits", limitsText(queue) || "None"],

@@ -1,0 +1,148 @@
+"""Counts the slots that a queue can use now: those of its running jobs and those that could start.
+
+The limits are applied to counts, so the result needs no claim and does not depend on the backlog's
+length. The jobs of a lane are taken to cost the same as its head.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import islice
+from math import ceil
+from typing import Final
+
+from timeball.cluster.dispatch.claims.lanes import Lane, Needs
+from timeball.cluster.dispatch.claims.needs import versions_in
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
+from timeball.cluster.dispatch.declines import UNLIKE_TAG
+from timeball.cluster.dispatch.scheduler import Scheduler
+from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.batches import batch_size
+from timeball.cluster.state.schema.durable import VERSION_TAG
+from timeball.cluster.state.schema.named_limits import LimitKey
+
+MAX_EXAMINED: Final = 2_000
+"""The concurrency keys and lanes of a queue that one count examines."""
+
+
+class SlotCount:
+    """One count for one queue, for all workers or for those of one `version`."""
+
+    def __init__(
+        self, state: StateMachine, scheduler: Scheduler, queue: str, version: str = ""
+    ) -> None:
+        self._state = state
+        self._scheduler = scheduler
+        self._queue = queue
+        self._version = version
+        self._now_ms = scheduler.now_ms()
+        self._limiter = scheduler.limits.limiter(queue) or QueueLimiter(state, queue)
+        self._examinable = MAX_EXAMINED
+        self._by_key: Counter[str] = Counter()
+        self._places: Counter[LimitKey] = Counter()
+        self._costs: Counter[LimitKey] = Counter()
+        """These three count the jobs that would start."""
+
+    def running(self) -> int:
+        """Count the slots of the leases. A batch takes one, and an idle lease none."""
+        counts = self._state.queues.get(self._queue)
+        if counts is None:
+            return 0
+        calls: Counter[tuple[str, int, str, int]] = Counter()
+        for one in self._state.leased.values() if counts.batch_jobs and counts.leased else ():
+            if one.job.queue == self._queue and (size := batch_size(one)) > 1:
+                calls[one.latest.worker, one.latest.claimed_ms, one.job.options.task, size] += 1
+        shared = sum(count - ceil(count / call[-1]) for call, count in calls.items())
+        return counts.leased_to_workers - shared
+
+    def startable(self) -> int:
+        """Count the slots of the due jobs that could start. Call either this or `awaits`, once."""
+        resumptions = self._scheduler.ready.sets_of(self._queue, only_resumptions=True)
+        room = self._limiter.room(self._now_ms) + len(resumptions or ())
+        room, slots = min(room, self._limiter.room_for_resumptions()), 0
+        for jobs, per_slot in self._groups(self._has_code):
+            if not room:
+                break
+            jobs = min(jobs, room)
+            room, slots = room - jobs, slots + ceil(jobs / per_slot)
+        return slots
+
+    def awaits(self, worker: str) -> bool:
+        """Return whether a worker can expect a due job, once rate limits and batches allow it."""
+        scheduler, queue = self._scheduler, self._queue
+        if not self._limiter.room_for_resumptions():
+            return False
+        is_known = any(entry.queue == queue for entry in scheduler.workers.of_worker(worker))
+
+        def takes(needs: Needs) -> bool:
+            tags = tuple(tag for tag in needs[0] if not tag.startswith(UNLIKE_TAG))
+            able = [x for x in scheduler.workers.able(queue, tags, needs[1]) if x.worker == worker]
+            return not is_known or any(UNLIKE_TAG + one.code not in needs[0] for one in able)
+
+        if any(jobs for jobs, _ in self._groups(takes)):
+            return True
+        return any(map(takes, scheduler.limits.gates.delayed(queue, self._now_ms)))
+
+    def _has_code(self, needs: Needs) -> bool:
+        """Whether more workers would help: they have the job's version, and accept it."""
+        tags, task = frozenset(needs[0]), needs[1]
+        pinned, workers = versions_in(tags), self._scheduler.workers
+        declined = {tag.removeprefix(UNLIKE_TAG) for tag in tags if tag.startswith(UNLIKE_TAG)}
+        codes = {one.code for one in workers.of_queue(self._queue)} if declined else None
+        if codes and codes <= declined:
+            return False
+        if self._version:
+            is_draining = self._version in self._state.draining_versions
+            return self._version in pinned if pinned else not is_draining
+        return not pinned or bool(workers.able(self._queue, (VERSION_TAG + pinned[0],), task))
+
+    def _groups(self, is_wanted: Callable[[Needs], bool]) -> Iterator[tuple[int, int]]:
+        """Yield numbers of jobs that keys and named limits allow, and how many share a slot."""
+        ready, queue = self._scheduler.ready, self._queue
+        sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
+        keyed = ready.keyed.get(queue, {}) if self._limiter.limits_keys else {}
+        is_cut_short = False
+        for needs, count in () if sets is None else sets.by_needs():
+            if not is_wanted(needs):
+                continue
+            keys, offers = (
+                keyed.get(needs, {}),
+                {} if lanes is None else lanes.offers.get(needs, {}),
+            )
+            yield max(count - sum(keys.values()) - len(offers), 0), 1
+            is_cut_short |= len(keys) + len(offers) > self._examinable
+            for (key, right), jobs in islice(keys.items(), self._examinable):
+                self._examinable -= 1
+                yield self._take_key(key, right, jobs), 1
+            for lane in islice(offers, self._examinable):
+                self._examinable -= 1
+                yield self._take_lane(lane), 1 if lane.batch is None else lane.batch.size
+        yield int(is_cut_short), 1  # so that a worker starts, whose claims examine the others
+
+    def _take_key(self, key: str, right: KeyRight, jobs: int) -> int:
+        jobs = max(min(jobs, self._limiter.key_capacity(key, right) - self._by_key[key]), 0)
+        self._by_key[key] += jobs
+        return jobs
+
+    def _take_lane(self, lane: Lane) -> int:
+        assert lane.head is not None
+        limits, head, jobs = self._state.limits, lane.head, lane.size
+        for use in head.uses:
+            place = (use.limit, use.key)
+            if limits.obstacle(use, self._now_ms, self._places[place], self._costs[place]):
+                return 0
+            usage = limits.usage(use.limit, use.key, self._now_ms)
+            allowance = usage.allowance
+            assert allowance is not None
+            if allowance.max_concurrency:
+                jobs = min(jobs, allowance.max_concurrency - usage.leased - self._places[place])
+            if allowance.rate_limit is not None and use.cost:
+                jobs = min(jobs, (allowance.max_cost - usage.used - self._costs[place]) // use.cost)
+        if lane.key_gate is not None:
+            jobs = self._take_key(lane.key_gate.key, key_right(head.execution), jobs)
+        for use in head.uses:
+            self._places[use.limit, use.key] += jobs
+            self._costs[use.limit, use.key] += jobs * use.cost
+        return jobs
