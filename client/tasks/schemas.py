@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from contextlib import suppress
+from datetime import datetime
 from enum import Enum
 from pathlib import PurePath
+from types import NoneType
 from typing import Any
 
 import msgspec
@@ -13,10 +16,11 @@ import msgspec
 from timeball.client.errors import InvalidRequest
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.values import pydantic_models
-from timeball.client.values.annotations import parts
+from timeball.client.values.annotations import members, parts
 from timeball.client.values.value_types import ValueType
 
 _DEFINITIONS = "$defs"
+_ANCHORS = {r"\A": "^", r"\Z": "$"}
 
 
 def schema_of(parameters: Parameters, compared: Collection[str]) -> dict[str, Any]:
@@ -28,7 +32,10 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> dict[str, An
     schema: dict[str, Any] = {"type": "object", "properties": {}, "additionalProperties": False}
     named = parameters.signature.parameters
     for name, parameter in named.items():
-        own = _schema_of_type(parameters.type_of(name), f"#/{_DEFINITIONS}/{name}.")
+        kind = parameters.type_of(name)
+        own = _portable(_schema_of_type(kind, f"#/{_DEFINITIONS}/{name}."))
+        if [each for each in members(kind.kind) if each is not NoneType] == [datetime]:
+            own["format"] = "date-time"  # which msgspec omits if the time zone is optional
         for title, definition in own.pop(_DEFINITIONS, {}).items():
             schema.setdefault(_DEFINITIONS, {})[f"{name}.{title}"] = definition
         if parameter.kind is parameter.VAR_KEYWORD:
@@ -55,6 +62,22 @@ def _schema_of_type(kind: ValueType, prefix: str) -> dict[str, Any]:
     with suppress(Exception):
         return msgspec.json.schema(kind.kind, schema_hook=_other_type, ref_template=template)
     return {}
+
+
+def _portable(part: Any, is_schema: bool = True) -> Any:
+    """Remove the defaults of fields that may be secrets, and Python's own anchors in patterns."""
+    if isinstance(part, list):
+        return [_portable(each) for each in part]
+    if not isinstance(part, dict):
+        return part
+    copy = {
+        key: _portable(inner, not is_schema or key != "properties") for key, inner in part.items()
+    }
+    if is_schema and isinstance(copy.get("default"), str | list | tuple | dict):
+        del copy["default"]
+    if isinstance(pattern := copy.get("pattern"), str):
+        copy["pattern"] = re.sub(r"\\.", lambda found: _ANCHORS.get(found[0], found[0]), pattern)
+    return copy
 
 
 def _other_type(kind: type) -> dict[str, Any]:

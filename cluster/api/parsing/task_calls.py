@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from datetime import datetime, time
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,21 @@ _NOT_OPTIONS = ("args", "queue", "headers", "limits")
 _decode = msgspec.msgpack.Decoder(TaskDefinition).decode
 
 
+def _parses_as(kind: type, text: str) -> bool:
+    try:
+        msgspec.convert(text, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+_FORMATS: dict[str, Any] = {
+    "date-time": functools.partial(_parses_as, datetime),
+    "time": functools.partial(_parses_as, time),
+}
+"""Unlike JSON Schema, Python allows these without a time zone."""
+
+
 def definition_of(task: TaskDeclaration) -> TaskDefinition:
     """Decode what a worker has declared."""
     return _decode(task.definition)
@@ -39,7 +55,7 @@ def _compiled(packed: bytes) -> tuple[TaskDefinition, Validator]:
     definition = _decode(packed)
     # With a mask, no error repeats a value, which may be sensitive.
     return definition, jsonschema_rs.validator_for(
-        definition.schema, validate_formats=True, mask="the value", offline=True
+        definition.schema, formats=_FORMATS, validate_formats=True, mask="the value", offline=True
     )
 
 

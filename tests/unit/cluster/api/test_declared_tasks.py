@@ -4,11 +4,12 @@ import asyncio
 import logging
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Literal
+from typing import Annotated, Literal
 from uuid import UUID
 
 import pydantic
 import pytest
+from msgspec import Meta
 from msgspec.structs import replace
 
 from support.auth_nodes import ADMIN, AuthNodes
@@ -70,6 +71,8 @@ class Order:
 class Parcel(pydantic.BaseModel):
     weight: int = pydantic.Field(gt=0)
     order: Order
+    packed: datetime | None = None
+    token: str = "hunter2"
 
 
 ARGS = {"order": {"customer": "acme", "total": 2.5}, "card": CARD}
@@ -160,21 +163,30 @@ async def test_calls_from_both_sides_share_a_debounced_job_a_batch_and_a_limit_k
         ({"parcel": {"weight": 1, "order": {}}}, "args.parcel.order", "customer"),
         ({"size": CARD}, "args.size", "not one of"),
         ({"sise": "s"}, "args", "sise"),
-        ({"user": "nobody"}, "args.user", "uuid"),
+        ({"user": "nobody"}, "args.user", "the value"),
+        ({"due": "tomorrow"}, "args.due", "date-time"),
+        ({"code": "A1"}, "args.code", "match"),
         ([1], "args", "by name"),
     ],
 )
 @virtual
 async def test_arguments_that_do_not_fit_are_refused_without_repeating_them(args, field, detail):
     @App("shop").task(name="ship")
-    async def ship(parcel: Parcel, size: Literal["s", "m"] = "s", user: UUID = UUID(int=1)): ...  # noqa: B008
+    async def ship(
+        parcel: Parcel,
+        size: Literal["s", "m"] = "s",
+        user: UUID | None = None,
+        due: datetime | None = None,
+        code: Annotated[str, Meta(pattern=r"\A[a-z]+\Z")] = "a",
+    ): ...
 
     nodes = await declared(ship)
     reply = await call(nodes, "ship", args=args)
     assert reply.status == 400
     assert any(one["field"] == field and detail in one["detail"] for one in reply.body["errors"])
     assert CARD not in str(reply.body)
-    valid = {"parcel": {"weight": 1, "order": {"customer": "a"}}}
+    assert "hunter2" not in str(await nodes.admin("GET", "/v1/tasks"))
+    valid = {"parcel": {"weight": 1, "order": {"customer": "a"}, "packed": "2030-01-01T09:00:00"}}
     assert (await call(nodes, "ship", args=valid)).status == 201
 
 
