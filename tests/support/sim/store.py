@@ -31,6 +31,8 @@ _STALL_S = 300.0
 class SimStore:
     """Stands for a `Store` and its backend. `on_delete` gets each key that has been deleted."""
 
+    inline_bytes = 64 * 1024
+
     name = "s3://simulated"
     keep_ms = KEEP_MS
 
