@@ -21,7 +21,7 @@ GRANTED = {
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|(pause|resume|continue)Execution"
     "|sendRequest|getReply"
-    "|listTasks|enqueueTask"
+    "|listTasks|(enqueue|preview)Task"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getStore|getCluster|getDescription|getIdentity",
     "work": "holdLimit|declareSchedules|listParents|(checkpoint|suspend|decline)Executions|"
