@@ -37,6 +37,8 @@ class QueueScope:
     def __init__(self, patterns: Sequence[str]) -> None:
         self.stored = tuple(sorted(set(patterns)))
         self.patterns, self.limits = split_scope(self.stored)
+        self.holder = "this API key"
+        """Who is limited, as errors say it."""
         self.allows = in_scope(self.patterns)
         """Whether a queue is in scope. Cluster-wide events have no queue, and are not."""
         digest = blake2b(" ".join(self.patterns).encode(), digest_size=12).hexdigest()
@@ -48,7 +50,7 @@ class QueueScope:
         """Raise PermissionDenied unless the queue is in scope, whether or not it exists."""
         if not self.allows(queue):
             raise PermissionDenied(
-                f"{prefix}queue: this API key may not use queue {messages.clip(queue, 80)!r};"
+                f"{prefix}queue: {self.holder} may not use queue {messages.clip(queue, 80)!r};"
                 f" it is limited to {', '.join(self.patterns)}"
             )
 
@@ -60,7 +62,7 @@ class QueueScope:
         """Raise PermissionDenied unless the key was given a limit, whether or not it exists."""
         if not self.allows_limit(name):
             raise PermissionDenied(
-                f"{field}: this API key may not use limit {messages.clip(name, 80)!r}; it was"
+                f"{field}: {self.holder} may not use limit {messages.clip(name, 80)!r}; it was"
                 f" given {', '.join(self.limits) or 'no limits'}"
             )
 

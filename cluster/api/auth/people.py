@@ -33,6 +33,8 @@ class Person(Principal):
         if scope is None:
             raise self._lacks(permission)
         super().__init__(name, (), scope, revalidate)
+        if self.scope is not None:
+            self.scope.holder = f"this request of {name}"
         self.roles = frozenset(one.role for one in grants if self.has(Permission((one.role,))))
         """The roles that hold in every queue of `scope`."""
 

@@ -45,7 +45,7 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     if body.limits:
         services.require_level(feature_levels.NAMED_LIMITS, "giving limits to an API key")
     if "operate" in body.roles:
-        services.require_level(feature_levels.NAMED_LIMITS, "the role operate")
+        services.require_level(feature_levels.OPERATE_ROLE, "the role operate")
     secret = generate_key() if body.sha256 is None else None
     digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
     write = Write(call, ApiKeyChanged)

@@ -110,3 +110,5 @@ DECLARED_TASKS: Final = 14  # their options and the schemas of their arguments
 AUDIT_LOG: Final = 14
 
 LASTING_OVERRIDES: Final = 14  # no declaration lifts a limit that an operator has set
+
+OPERATE_ROLE: Final = 14  # an API key may have it

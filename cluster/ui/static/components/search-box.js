@@ -2,7 +2,7 @@
 
 import { html } from "../lib/html.js";
 import { href, navigate } from "../lib/router.js";
-import { can } from "../lib/session.js";
+import { canSomewhere } from "../lib/session.js";
 import { Combobox, namesWith } from "./completion.js";
 import { formValues } from "./forms.js";
 import { icon } from "./icons.js";
@@ -53,7 +53,7 @@ function search(event) {
 
 /** @param {{large?: boolean}} props */
 export function SearchForm({ large = false }) {
-  if (!can("read")) return null;
+  if (!canSomewhere("read")) return null;
   return html`<form class="search" role="search" aria-label="All executions" onSubmit=${search}>
     ${searchField("", large)}${large && html`<button class="primary">Search</button>`}
   </form>`;

@@ -70,6 +70,7 @@ function headersFor(accept, key) {
   return {
     Accept: accept,
     "Timeball-Page-Origin": location.origin,
+    "X-Requested-With": "XMLHttpRequest", // a sign-on proxy then responds with 401, not a redirect
     ...(key && { Authorization: `Bearer ${key}` }),
   };
 }
@@ -97,6 +98,8 @@ async function request(target, options, parse = parseJson) {
   }
   const fromNode = response.headers.get("Content-Type")?.includes("json") ?? false;
   reachable.set(fromNode);
+  if (!fromNode && response.status === 401)
+    rejection.set(new ApiError(401, "the sign-on has ended: sign in again"));
   if (!fromNode) throw new ApiError(0, `a proxy responded with status ${response.status}`);
   observeClusterTime(response.headers.get("Date"));
   if (response.ok) return parse(text);

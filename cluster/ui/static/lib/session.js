@@ -4,13 +4,17 @@ import { get, messageOf, rejection } from "./api.js";
 import { apiKey, setApiKey } from "./preferences.js";
 import { Store } from "./store.js";
 
-/** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string}} Session */
+/** @typedef {{identity?: Api.Identity, needsKey?: boolean, problem?: string, signOutUrl?: string | null}} Session */
 
 const requiresKey = document.documentElement.dataset.auth === "required";
+export const hasSignOn = document.documentElement.dataset.auth === "sso";
 
 export const session = new Store(/** @type {Session} */ ({ needsKey: requiresKey && !apiKey() }));
 
-rejection.subscribe((error) => signOut(apiKey() ? messageOf(error) : undefined));
+rejection.subscribe((error) => {
+  const isExplained = apiKey() || error?.message.includes("sign-on");
+  signOut(isExplained ? messageOf(error) : undefined);
+});
 
 export async function identify() {
   session.set({ identity: await get("v1/identity") });
@@ -30,22 +34,57 @@ export async function signIn(key, remember) {
 /** @param {string} [problem] */
 export function signOut(problem) {
   setApiKey("");
-  session.set({ needsKey: true, problem });
+  const signOutUrl = session.value.identity?.sign_out_url ?? session.value.signOutUrl;
+  session.set({ needsKey: true, problem, signOutUrl });
 }
 
+/** @typedef {"read" | "submit" | "operate" | "admin"} Role */
+
 /**
- * Whether the key has a role. It sees only its own queues, so nothing shown is out of its reach.
- * @param {"read" | "submit" | "admin"} role
+ * The queue patterns of each of the caller's grants that includes a role. None means all queues.
+ * @param {Role} role
  */
-export function can(role) {
-  const roles = session.value.identity?.roles ?? [];
-  return roles.includes("admin") || roles.includes(role);
+function scopesOf(role) {
+  const { roles = [], queues = [], grants = [] } = session.value.identity ?? {};
+  const including = [role, "admin", role === "read" && "operate"];
+  return [...grants, ...roles.map((held) => ({ role: held, queues }))]
+    .filter((grant) => including.includes(grant.role))
+    .map((grant) => grant.queues);
 }
 
 /**
- * Whether the key has a role and is not limited to queues.
- * @param {"read" | "admin"} role
+ * Whether the caller has a role in a queue or, without one, in every queue that they see.
+ * @param {Role} role
+ * @param {string} [queue]
+ */
+export function can(role, queue) {
+  const scopes = scopesOf(role);
+  if (scopes.some((scope) => scope.length === 0)) return true;
+  const wanted = queue ? [queue] : (session.value.identity?.queues ?? []);
+  const isGranted = (/** @type {string} */ name) =>
+    scopes
+      .flat()
+      .some((one) => (one.endsWith("*") ? name.startsWith(one.slice(0, -1)) : name === one));
+  return wanted.length > 0 && wanted.every(isGranted);
+}
+
+/**
+ * Whether the caller may pause, resume, cancel and continue the jobs of a queue.
+ * @param {string} queue
+ */
+export function canSteer(queue) {
+  return can("operate", queue) || can("submit", queue);
+}
+
+/** @param {Role} role */
+export function canSomewhere(role) {
+  return scopesOf(role).length > 0;
+}
+
+/**
+ * Whether the caller has a role that is not limited to queues.
+ * @param {Role} role
  */
 export function canOnCluster(role) {
-  return can(role) && session.value.identity?.queues.length === 0;
+  return scopesOf(role).some((scope) => scope.length === 0);
 }

@@ -11,7 +11,7 @@ import { count, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
 import { href } from "../lib/router.js";
-import { can } from "../lib/session.js";
+import { can, canSomewhere } from "../lib/session.js";
 import { Store, useStore } from "../lib/store.js";
 import { now, toMs } from "../lib/time.js";
 import { LatestExecutions } from "./executions/results.js";
@@ -32,6 +32,11 @@ const ACTIONS = {
 };
 const VERBS = /** @type {const} */ (["Replay", "Purge"]);
 
+/** @param {string} [queue] */
+function verbsIn(queue) {
+  return VERBS.filter((verb) => can(verb === "Purge" ? "admin" : "operate", queue));
+}
+
 /** @param {import("../lib/router.js").Route} route */
 export function DeadLettersPage({ query: { queue, task, error_type } }) {
   const filter = { queue, task, error_type };
@@ -40,7 +45,7 @@ export function DeadLettersPage({ query: { queue, task, error_type } }) {
   const total = polled.data?.total;
   return html`
     <${PageHeader} title="Dead letters" subtitle=${total ? `${plural(total, "execution")} failed for good` : null}>
-      ${Boolean(total) && can("admin") && VERBS.map((verb) => html`<button type="button" onClick=${() => confirmAll(verb, filter)}>${verb} all</button>`)}
+      ${Boolean(total) && verbsIn(queue).map((verb) => html`<button type="button" onClick=${() => confirmAll(verb, filter)}>${verb} all</button>`)}
     <//>
     ${filterForm([nameField("Task", "task", task, "tasks"), nameField("Queue", "queue", queue, "queues"), field("Error type", "error_type", error_type)])}
     ${historyNotice(polled.data?.history)}
@@ -65,7 +70,7 @@ function groupTable({ groups, total }) {
   const search = (/** @type {Api.DeadGroup} */ group) =>
     href("executions", "", { state: "dead", ...filterOf(group) });
   const controls = (/** @type {Api.DeadGroup} */ group) =>
-    VERBS.map((verb) =>
+    verbsIn(group.queue).map((verb) =>
       dialogButton(verb, `${group.task || group.queue} ${group.error_type}`, () =>
         // The time limit spares those that die after the user has seen the count.
         bulkDialog(
@@ -98,7 +103,7 @@ function groupTable({ groups, total }) {
       },
       { title: "First", kind: "number optional", cell: (group) => ago(group.first_died_at) },
       { title: "Last", kind: "number optional", cell: (group) => ago(group.last_died_at) },
-      can("admin") && { title: "Actions", kind: "actions", cell: controls },
+      canSomewhere("operate") && { title: "Actions", kind: "actions", cell: controls },
     ]),
     others > 0 &&
       html`<p class="pager muted">${count(others)} more are in smaller groups. Use a filter to see them.</p>`,

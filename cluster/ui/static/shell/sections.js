@@ -1,6 +1,6 @@
 /** The sections of the UI, with their pages, keyboard shortcuts and who may open them. */
 
-import { can, canOnCluster } from "../lib/session.js";
+import { canOnCluster, canSomewhere } from "../lib/session.js";
 import { AuditPage } from "../pages/audit.js";
 import { BulkActionPage, BulkActionsPage } from "../pages/bulk/actions.js";
 import { ClusterPage } from "../pages/cluster/cluster.js";
@@ -103,5 +103,5 @@ export function pageOf({ section, id }) {
 }
 
 export function allowedSections() {
-  return SECTIONS.filter((section) => section.allowed?.() ?? can("read"));
+  return SECTIONS.filter((section) => section.allowed?.() ?? canSomewhere("read"));
 }

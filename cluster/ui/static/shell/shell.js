@@ -88,8 +88,8 @@ function Page(current) {
   if (error) return problem("This page failed", `${messageOf(error)}. Reload to try again.`);
   if (!view) return problem("There is no such page", "Check the address.");
   if (section && !current.id && !allowedSections().includes(section)) {
-    const scope = section.allowed ? ", and is not limited to queues" : "";
-    return problem("Not permitted", `This page needs an API key that has the role read${scope}.`);
+    const scope = section.allowed ? " in all queues" : "";
+    return problem("Not permitted", `This page needs the role read${scope}.`);
   }
   return html`<${view} ...${current} />`;
 }
@@ -137,7 +137,11 @@ function Settings({ identity }) {
   const isLive = useStore(live);
   useStore(theme);
   useStore(zone);
-  const scope = identity.queues.length ? ` in ${identity.queues.join(", ")}` : "";
+  const { is_person, roles, queues, sign_out_url } = identity;
+  const grants = (is_person && identity.grants) || [{ role: roles.join(", "), queues }];
+  const held = grants.map((one) =>
+    one.queues.length ? `${one.role} in ${one.queues.join(", ")}` : one.role,
+  );
   return html`<div class="settings">
     <label>
       Live updates
@@ -149,8 +153,9 @@ function Settings({ identity }) {
     ${
       identity.key_name !== null &&
       html`<div class="identity">
-        <p><strong>${identity.key_name}</strong><small>${identity.roles.join(", ")}${scope}</small></p>
-        <button type="button" onClick=${() => signOut()}>Sign out</button>
+        <p><strong>${identity.key_name}</strong><small>${[...new Set(held)].join("; ")}</small></p>
+        ${!is_person && html`<button type="button" onClick=${() => signOut()}>Sign out</button>`}
+        ${sign_out_url && html`<a class="button" href=${sign_out_url}>Sign out</a>`}
       </div>`
     }
   </div>`;

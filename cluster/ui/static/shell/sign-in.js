@@ -1,10 +1,10 @@
-/** Asks for an API key. */
+/** Asks for an API key, or leads back to the single sign-on. */
 
 import { checkbox, field, formValues } from "../components/forms.js";
 import { logo } from "../components/icons.js";
 import { notice } from "../components/layout.js";
 import { html } from "../lib/html.js";
-import { signIn } from "../lib/session.js";
+import { hasSignOn, session, signIn } from "../lib/session.js";
 
 /** @param {SubmitEvent} event */
 function onSubmit(event) {
@@ -19,6 +19,7 @@ export function SignIn({ problem }) {
   return html`<main class="sign-in">
     <form class="card" onSubmit=${onSubmit}>
       <h1>${logo()}Sign in to Timeball</h1>
+      ${hasSignOn && html`<a class="button" href=${session.value.signOutUrl ?? location.pathname}>Use single sign-on</a>`}
       ${field("API key", "key", "", { ...attributes, autocomplete: "current-password" })}
       ${checkbox("Remember on this device", "remember")}
       ${problem && notice("bad", problem)}

@@ -10,7 +10,7 @@ import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { can, canSomewhere } from "../../lib/session.js";
 import { exceptions, filterTags, KINDS } from "./reports.js";
 
 const TONES = /** @type {const} */ ({
@@ -38,7 +38,7 @@ function outcome({ action, matched, changed }) {
 }
 
 /** @param {Api.BulkAction} action */
-function stopButton({ bulk_id: id, state }) {
+function stopButton({ bulk_id: id, state, filter }) {
   async function stop() {
     /** @type {Api.BulkAction} */
     const ended = await send("POST", path`v1/bulk/${id}/stop`);
@@ -46,7 +46,11 @@ function stopButton({ bulk_id: id, state }) {
       ? "Stopped the bulk action."
       : `It had already ${ended.state}.`;
   }
-  return state === "running" && can("admin") && actionButton("Stop", `bulk action ${id}`, stop);
+  return (
+    state === "running" &&
+    can("operate", String(filter.queue ?? "")) &&
+    actionButton("Stop", `bulk action ${id}`, stop)
+  );
 }
 
 /** A notice for each running action. */
@@ -82,7 +86,7 @@ function actionTable(actions) {
     { title: "Filter", kind: "fill wrap below", cell: (one) => filterTags(one.filter) },
     { title: "Result", kind: "below", cell: outcome },
     { title: "Started", kind: "when", cell: (one) => ago(one.started_at) },
-    can("admin") && { title: "Actions", kind: "actions", cell: stopButton },
+    canSomewhere("operate") && { title: "Actions", kind: "actions", cell: stopButton },
   ]);
 }
 

@@ -42,7 +42,8 @@ const NOTHING = { matched: 0, changed: 0, asked_to_stop: 0, left_alone: [] };
  * @param {Filter} search
  */
 export function bulkControls({ state, ...conditions }) {
-  if (!can("admin")) return null;
+  const queue = conditions.queue ?? /(?:^|\s)queue:([\w.-]+)/.exec(conditions.q ?? "")?.[1];
+  if (!can("operate", queue)) return null;
   const ended = conditions.finished_after || conditions.finished_before;
   const searched = state ?? /(?:^|\s)state:(\w+)/.exec(conditions.q ?? "")?.[1] ?? "any";
   const narrow = state && !["any", "finished", "unfinished"].includes(state);
@@ -62,7 +63,7 @@ export function bulkControls({ state, ...conditions }) {
 /** @param {string} queue */
 export function emptyQueueButton(queue) {
   const dialog = () => html`<${BulkDialog} action="empty" filter=${{ queue }} />`;
-  return can("admin") && dialogButton("Empty queue", queue, dialog);
+  return can("operate", queue) && dialogButton("Empty queue", queue, dialog);
 }
 
 /**

@@ -9,7 +9,7 @@ import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { showJson } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
-import { can } from "../../lib/session.js";
+import { can, canSteer } from "../../lib/session.js";
 import { toMs } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
 import { continueDialog, endSleepButton, replayFromDialog } from "./controls.js";
@@ -88,15 +88,15 @@ function checkpointDialog(checkpoint) {
  * @param {Api.CheckpointView[]} checkpoints
  */
 function checkpointTable(execution, checkpoints) {
-  const { execution_id: id, state, finished_at, workflow_id } = execution;
-  const continuable = can("submit") && finished_at && !workflow_id;
-  const replayable = can("admin") && state === "dead" && !workflow_id;
+  const { execution_id: id, state, finished_at, workflow_id, queue } = execution;
+  const continuable = canSteer(queue) && finished_at && !workflow_id;
+  const replayable = can("operate", queue) && state === "dead" && !workflow_id;
   const actions = (/** @type {Api.CheckpointView} */ one) => [
     !finished_at &&
       one.kind === "sleep" &&
       !one.limits &&
       one.status === "pending" &&
-      endSleepButton(id, one.name),
+      endSleepButton(execution, one.name),
     replayable && dialogButton("Replay from", one.name, () => replayFromDialog(id, one.name)),
     continuable &&
       !one.name.startsWith("$") &&

@@ -5,7 +5,7 @@ import { field } from "../../components/forms.js";
 import { path, send, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { can, canSteer } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 import { moveDialog } from "../versions.js";
@@ -24,27 +24,29 @@ const NOT_REPLAYED = {
  * @param {Api.JobView | undefined} job
  */
 export function executionControls(execution, job) {
-  const { execution_id: id, state, finished_at, workflow_id, checkpoints = 0 } = execution;
+  const { execution_id: id, state, finished_at, workflow_id, queue, checkpoints = 0 } = execution;
   if (workflow_id && (finished_at || !execution.step)) {
     return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
   }
   if (!finished_at) {
-    const possible = can("submit") && job && !execution.cancel_requested;
+    const possible = canSteer(queue) && job && !execution.cancel_requested;
     const version = execution.pinned_to;
     const waits = execution.waiting_for ?? [];
     const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
     return [
-      can("submit") && durable && dialogButton("Send message", "", () => sendDialog(id, waits)),
-      can("submit") && durable && dialogButton("Ask", "", () => askDialog(id, waits)),
+      can("submit", queue) &&
+        durable &&
+        dialogButton("Send message", "", () => sendDialog(id, waits)),
+      can("submit", queue) && durable && dialogButton("Ask", "", () => askDialog(id, waits)),
       waits.some(({ kind, limits }) => (kind === "sleep" && !limits) || kind === "snooze") &&
-        endSleepButton(id),
+        endSleepButton(execution),
       possible && pauseButton(execution),
-      can("admin") &&
+      can("admin", queue) &&
         version &&
         dialogButton("Move to version", "", () => moveDialog(version, { execution_id: id })),
       possible &&
         dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
-      can("submit") &&
+      canSteer(queue) &&
         job?.state === "cancelled" &&
         execution.cleanup_until_at &&
         dialogButton("Skip clean-up", "", () => skipCleanupDialog(job.job_id)),
@@ -52,15 +54,20 @@ export function executionControls(execution, job) {
   }
   /** @type {(() => Promise<string>) | undefined} */
   let repeat;
-  if (state === "dead" && can("admin")) repeat = () => replay(id);
-  else if (can("submit") && job?.timetable && job.state === "active") repeat = () => trigger(job);
-  const resumes = state === "dead" && can("admin") && checkpoints > 0;
-  const copyable = can("submit") && job && !job.step_count;
+  if (state === "dead" && can("operate", queue)) repeat = () => replay(id);
+  else if (can("submit", queue) && job?.timetable && job.state === "active")
+    repeat = () => trigger(job);
+  const resumes = state === "dead" && can("operate", queue) && checkpoints > 0;
+  const copyable = can("submit", queue) && job && !job.step_count;
   return [
     repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
     copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
-    copyable && checkpoints > 0 && dialogButton("Continue", "", () => continueDialog(execution)),
-    can("submit") &&
+    canSteer(queue) &&
+      job &&
+      !job.step_count &&
+      checkpoints > 0 &&
+      dialogButton("Continue", "", () => continueDialog(execution)),
+    canSteer(queue) &&
       state === "dead" &&
       checkpoints > 0 &&
       !job?.timetable &&
@@ -122,10 +129,10 @@ export function continueDialog({ execution_id: id, pinned_to }, name) {
 }
 
 /**
- * @param {string} id
+ * @param {Api.ExecutionView} execution
  * @param {string} [name] Without it, all sleeps end.
  */
-export function endSleepButton(id, name) {
+export function endSleepButton({ execution_id: id, queue }, name) {
   async function submit() {
     await send("POST", path`v1/executions/${id}/end-sleep`, { name });
     return "Ended the sleep.";
@@ -133,7 +140,7 @@ export function endSleepButton(id, name) {
   const title = name ? `End sleep ${name} now?` : "End every sleep of this execution now?";
   const content = html`<p>The task continues as if the time had passed. This cannot be undone.</p>`;
   return (
-    can("admin") &&
+    can("operate", queue) &&
     dialogButton("End sleep", name ?? "", () =>
       formDialog({ title, confirm: "End now", submit }, content),
     )

@@ -8,7 +8,7 @@ import { searchField } from "../../components/search-box.js";
 import { link } from "../../components/values.js";
 import { html } from "../../lib/html.js";
 import { hrefWith } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { canSomewhere } from "../../lib/session.js";
 import { fromInput, toInput } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
 import { RunningActions } from "../bulk/actions.js";
@@ -97,7 +97,7 @@ export function ExecutionsPage({ query }) {
   const search = filtered ? { q: "", ...filter } : {};
   return html`
     <${PageHeader} title="Executions">
-      ${can("submit") && dialogButton("Run a task", "", runTaskDialog)}
+      ${canSomewhere("submit") && dialogButton("Run a task", "", runTaskDialog)}
     <//>
     <div class="stack" onSubmit=${() => setSubmissions(submissions + 1)}>
       ${filterForm(fields, toParameters)}${syntax()}

@@ -8,7 +8,7 @@ import { BASE_URL, get, path, sendingOnce } from "../../lib/api.js";
 import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
-import { can, session } from "../../lib/session.js";
+import { can, canSomewhere, session } from "../../lib/session.js";
 import { channelOf, DEFAULT_QUEUE, MAIL_TASK, RULES, ruleDialog, SLACK_TASK } from "./editor.js";
 
 /** @import {Rule} from "./editor.js" */
@@ -18,7 +18,7 @@ export function NotificationsPage() {
   const polled = usePoll(() => get(RULES), []);
   return html`
     <${PageHeader} title="Notifications">
-      ${can("admin") && dialogButton("New rule", "", () => ruleDialog())}
+      ${canSomewhere("admin") && dialogButton("New rule", "", () => ruleDialog())}
     <//>
     <div class="card">${loaded(polled, ({ rules }) => ruleTable(rules))}</div>
     ${polled.data && workerCard(polled.data.rules)}`;
@@ -45,7 +45,7 @@ function ruleTable(rules) {
       cell: (rule) => html`${rule.description}<small>${destination(rule.job)}</small>`,
     },
     { title: "Last notification", kind: "prose below", cell: lastNotification },
-    can("admin") && { title: "Actions", kind: "actions", cell: controls },
+    canSomewhere("admin") && { title: "Actions", kind: "actions", cell: controls },
   ]);
 }
 
@@ -80,6 +80,7 @@ function lastNotification({ last_notification: last }) {
 
 /** @param {Rule} rule */
 function controls(rule) {
+  if (!can("admin", rule.job.queue)) return null;
   const { name } = rule;
   const subject = `rule ${name}`;
   const target = `${RULES}/${path`${name}`}`;

@@ -9,7 +9,7 @@ import { DAY } from "../../lib/time.js";
 
 /** @param {Api.QueueDetails} queue */
 export function queueControls(queue) {
-  if (!can("admin")) return null;
+  if (!can("operate", queue.name)) return null;
   const { name, state } = queue;
   const subject = `queue ${name}`;
   const change = (/** @type {string} */ verb, /** @type {string} */ outcome) => async () => {
@@ -33,7 +33,7 @@ export function queueControls(queue) {
     state === "draining"
       ? actionButton("Pause", subject, change("pause", "paused"))
       : dialogButton("Drain", subject, drainDialog),
-    dialogButton("Edit", subject, () => editDialog(queue)),
+    can("admin", name) && dialogButton("Edit", subject, () => editDialog(queue)),
     Boolean(queue.overridden?.length) &&
       actionButton("Clear override", subject, async () => {
         await send("PATCH", path`v1/queues/${name}`, { reset: true });

@@ -9,7 +9,7 @@ import { bytes, count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { canSomewhere } from "../../lib/session.js";
 import { RunningActions } from "../bulk/actions.js";
 import { emptyQueueButton } from "../bulk/start.js";
 import { LatestExecutions } from "../executions/results.js";
@@ -81,7 +81,12 @@ export function queueTable(queues, full) {
       cell: (queue) => limitsText(queue) || html`<span class="muted">None</span>`,
     },
     full && { title: "Held back", kind: "fill wrap optional", cell: heldBack },
-    full && can("admin") && { title: "Actions", kind: "actions optional", cell: queueControls },
+    full &&
+      canSomewhere("operate") && {
+        title: "Actions",
+        kind: "actions optional",
+        cell: queueControls,
+      },
   ]);
 }
 

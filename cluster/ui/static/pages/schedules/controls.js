@@ -5,6 +5,7 @@ import { choice, field } from "../../components/forms.js";
 import { path, send } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
+import { can } from "../../lib/session.js";
 import { DAY, fromInput, now, toInput, zoneName } from "../../lib/time.js";
 
 /** Begins the tag that names the file or module that manages a schedule. */
@@ -19,7 +20,7 @@ export function nameOf(job) {
 export function quickControls(job) {
   const subject = `schedule ${nameOf(job)}`;
   return [
-    actionButton("Run now", subject, () => trigger(job)),
+    can("submit", job.queue) && actionButton("Run now", subject, () => trigger(job)),
     job.timetable?.paused || job.timetable?.parked
       ? dialogButton("Resume", subject, () => resumeDialog(job))
       : dialogButton("Pause", subject, () => pauseDialog(job)),

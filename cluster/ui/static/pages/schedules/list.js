@@ -9,7 +9,7 @@ import { get } from "../../lib/api.js";
 import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
-import { can } from "../../lib/session.js";
+import { canSomewhere, canSteer } from "../../lib/session.js";
 import {
   clockTime,
   DAY,
@@ -49,7 +49,7 @@ export function SchedulesPage({ query: { search, queue, state, health, cursor } 
     5_000,
   );
   return html`
-    <${PageHeader} title="Schedules">${can("submit") && dialogButton("New schedule", "", createDialog)}<//>
+    <${PageHeader} title="Schedules">${canSomewhere("submit") && dialogButton("New schedule", "", createDialog)}<//>
     ${filterForm([field("Name", "search", search), field("Queue", "queue", queue), choice("Health", "health", health, HEALTH)])}
     <div class="card">${loaded(polled, (list) => [scheduleTable(list.schedules), pager(list.cursor)])}</div>
     ${Boolean(polled.data?.schedules.length) && html`<${NextDay} filter=${filter} />`}`;
@@ -97,10 +97,10 @@ function scheduleTable(schedules) {
       cell: ({ next_at }) =>
         html`${ago(next_at)}<small>${next_at && dateTime(next_at).slice(5)}</small>`,
     },
-    can("submit") && {
+    (canSomewhere("submit") || canSomewhere("operate")) && {
       title: "Actions",
       kind: "actions optional",
-      cell: ({ job }) => quickControls(job),
+      cell: ({ job }) => canSteer(job.queue) && quickControls(job),
     },
   ]);
 }

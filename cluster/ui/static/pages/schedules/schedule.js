@@ -9,7 +9,7 @@ import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { can, canSteer } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { JobAudit } from "../audit.js";
 import { cancelDialog } from "../executions/controls.js";
@@ -43,10 +43,12 @@ export function SchedulePage({ id, query }) {
       status=${data && badge(data.explained.health?.status ?? scheduleState(data.job))} subtitle=${data?.explained.description}>
       ${
         data?.job.state === "active" &&
-        can("submit") && [
+        canSteer(data.job.queue) && [
           quickControls(data.job),
-          dialogButton("Backfill", "", () => backfillDialog(data.job)),
-          dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
+          can("submit", data.job.queue) &&
+            dialogButton("Backfill", "", () => backfillDialog(data.job)),
+          can("submit", data.job.queue) &&
+            dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
           dialogButton("Cancel schedule", "", () => cancelDialog(data.job)),
         ]
       }

@@ -8,7 +8,7 @@ import { get, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
+import { canSteer } from "../../lib/session.js";
 import { Graph, withSuspended } from "./graph.js";
 import { elapsed, progress } from "./list.js";
 import { Steps } from "./steps.js";
@@ -47,7 +47,7 @@ export function WorkflowPage({ id, query: { step, state } }) {
   return html`
     <${PageHeader} title=${data?.name || id} parent=${["workflows", "Workflows"]} status=${data && badge(data.state)}
       subtitle=${data?.name && id}>
-      ${data && can("submit") && controls(data)}
+      ${data?.queues.every(canSteer) && controls(data)}
     <//>
     ${loaded(
       polled,

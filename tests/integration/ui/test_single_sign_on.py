@@ -1,0 +1,150 @@
+"""People sign in through a real oauth2-proxy, in front of a follower, in Chromium."""
+
+import asyncio
+from http import HTTPStatus
+
+import aiohttp
+import pytest
+import pytest_asyncio
+from aiohttp import web
+from playwright.async_api import expect
+
+from support.programs import program
+from support.sign_on import AUDIENCE, Provider
+from timeball.client import Client, Retry, Worker, task
+from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+POST = "async (path) => (await fetch(path, {method: 'POST'})).status"
+
+
+async def until_ok(url, **headers):
+    async with aiohttp.ClientSession(headers=headers) as session, asyncio.timeout(60):
+        while True:
+            try:
+                async with session.get(url) as response:
+                    if response.status == HTTPStatus.OK:
+                        return
+            except aiohttp.ClientConnectionError:
+                pass
+            await asyncio.sleep(0.1)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def provider():
+    [port] = free_ports(1)
+    provider = Provider(f"http://localhost:{port}", "RS256")  # another site than 127.0.0.1
+    runner = web.AppRunner(provider.application())
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    yield provider
+    await runner.cleanup()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster(tmp_path_factory, provider):
+    """Has a dead letter in each of the queues `billing` and `mail`."""
+    config = LocalCluster.in_directory(tmp_path_factory.mktemp("sso"), auth=True).config
+    provider.publish(config.with_name("keys.json"))
+    table = provider.table("keys.json", "sign_out_url = '/oauth2/sign_out'")
+    config.write_text(config.read_text() + table)
+    async with LocalCluster(config) as one, Client(one.urls, api_key=one.api_key) as client:
+        for queue in ("billing", "mail"):
+
+            @task(name=f"{queue}.fail", queue=queue, retry=Retry(max_attempts=1))
+            async def fail():
+                raise ValueError
+
+            async with Worker(client, tasks=[fail]):
+                job = await client.create(queue, {"task": f"{queue}.fail", "args": {}})
+                await client.wait(job.execution_id)
+        await one.caught_up()
+        yield one
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def proxy(cluster, provider):
+    base = f"http://127.0.0.1:{free_ports(1)[0]}"
+    leader = await cluster.leader()
+    follower = next(name for name in cluster.names if name != leader)
+    process = await asyncio.create_subprocess_exec(
+        program("oauth2-proxy"),
+        *("--provider=oidc", f"--oidc-issuer-url={provider.issuer}", f"--client-id={AUDIENCE}"),
+        *("--client-secret=secret", f"--cookie-secret={'c' * 32}", "--cookie-secure=false"),
+        *("--email-domain=*", "--skip-provider-button", "--pass-authorization-header"),
+        *("--pass-basic-auth=false", "--cookie-samesite=lax", "--request-logging=false"),
+        f"--http-address={base}",
+        f"--redirect-url={base}/oauth2/callback",
+        f"--upstream={cluster.url(follower)}",
+    )
+    try:
+        await until_ok(f"{base}/ping")
+        yield base
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def sign_in(open_tab, proxy, provider, who):
+    tab = await open_tab(proxy)
+    await tab.page.get_by_label("User").fill(who)
+    await tab.page.get_by_label("User").press("Enter")
+    await tab.shows(f"{who}@example.com")
+    tab.problems[:] = [each for each in tab.problems if provider.issuer not in each]
+    return tab
+
+
+@pytest.mark.parametrize(
+    ("who", "shown", "operated"),
+    [
+        ("reader", "read", ()),
+        ("operator", "read; operate in billing", ("billing",)),
+        ("admin", "admin", ("billing", "mail")),
+    ],
+)
+async def test_person_sees_and_does_only_what_their_groups_allow(
+    open_tab, proxy, provider, who, shown, operated
+):
+    tab, is_admin = await sign_in(open_tab, proxy, provider, who), who == "admin"
+    page = tab.page
+    await expect(page.locator(".identity small")).to_have_text(shown)
+    await tab.go("dead")
+    for queue in ("billing", "mail"):
+        row = page.get_by_role("table", name="Dead letters", exact=True).locator(
+            "tr", has_text=queue
+        )
+        await expect(row).to_have_count(1)
+        await expect(row.get_by_role("button", name="Replay")).to_have_count(int(queue in operated))
+        await expect(row.get_by_role("button", name="Purge")).to_have_count(int(is_admin))
+    for queue in ("billing", "mail"):
+        await tab.go(f"queues/{queue}")
+        if queue in operated:
+            await tab.click(f"Pause queue {queue}")
+            await tab.click(f"Resume queue {queue}")
+            await tab.shows(f"Queue {queue} is active")
+        else:
+            await expect(tab.button(f"Pause queue {queue}")).to_have_count(0)
+            assert await page.evaluate(POST, f"/v1/queues/{queue}/pause") == 403
+        await expect(tab.button(f"Edit queue {queue}")).to_have_count(int(is_admin))
+    await tab.go("cluster")
+    await expect(page.get_by_role("heading", name="API keys")).to_have_count(int(is_admin))
+    assert await page.evaluate(POST, "/v1/cluster/snapshot") == (200 if is_admin else 403)
+    await expect(page.get_by_role("link", name="Sign out")).to_be_visible()
+    tab.allow_failed_requests("403")
+
+
+async def test_page_leads_back_to_the_sign_on_when_the_session_ends(open_tab, proxy, provider):
+    tab = await sign_in(open_tab, proxy, provider, "reader")
+    await tab.page.context.clear_cookies()
+    await tab.page.get_by_role("link", name="Use single sign-on").click()
+    await expect(tab.page.get_by_label("User")).to_be_visible()
+    tab.problems[:] = [each for each in tab.problems if provider.issuer not in each]
+    tab.allow_failed_requests("401")
+
+
+async def test_running_nodes_load_a_new_signing_key(cluster, provider):
+    second = Provider(provider.issuer, key_id="second")
+    second.publish(cluster.config.with_name("keys.json"), provider)
+    for url in cluster.urls:
+        await until_ok(f"{url}/v1/identity", Authorization=f"Bearer {second.token('reader')}")
