@@ -9,6 +9,8 @@ from datetime import timedelta
 
 import pytest
 
+from support.auth_nodes import ADMIN, AuthNodes
+from support.raft_harness import virtual
 from support.tasks import batches
 from timeball.client import (
     App,
@@ -409,3 +411,12 @@ def test_jobs_from_an_outbox_are_batched_by_their_key(tmp_path, calls):
             index.using(database).enqueue_many(each(Document(name, "") for name in "abab"))
         outbox.relay()
     assert sorted(calls) == [["a", "a"], ["b", "b"]]
+
+
+@virtual
+async def test_a_cluster_below_level_14_refuses_batch_jobs():
+    nodes = AuthNodes()
+    nodes.levels["a"] = 13
+    await nodes.start()
+    reply = await nodes.ask(ADMIN, "POST", "/v1/jobs", {"batch": {"size": 2}})
+    assert (reply.status, "feature level 14" in reply.body["detail"]) == (409, True)
