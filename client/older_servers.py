@@ -97,11 +97,12 @@ def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
         raise
 
 
-def explain_unknown_limits(error: TimeballError) -> None:
-    """Replace the error for a job's or an API key's `limits`, which would look like a mistake."""
-    if any(x.field.endswith("limits") and x.detail == "unknown field" for x in error.errors):
-        detail = "this cluster is too old for named limits: upgrade it"
-        raise InvalidRequest(detail, errors=error.errors) from error
+def explain_newer_options(error: TimeballError) -> None:
+    """Replace the error for an unknown `limits` or `batch`, which would look like a mistake."""
+    for field, what in (("limits", "named limits"), ("batch", "batch tasks")):
+        if any(x.field.endswith(field) and x.detail == "unknown field" for x in error.errors):
+            detail = f"this cluster is too old for {what}: upgrade it"
+            raise InvalidRequest(detail, errors=error.errors) from error
 
 
 class NewerField:

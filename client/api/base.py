@@ -18,7 +18,7 @@ from timeball.client import messages
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
-from timeball.client.older_servers import comparing_headers, explain_unknown_limits
+from timeball.client.older_servers import comparing_headers, explain_newer_options
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
@@ -276,7 +276,7 @@ class BaseClient:
         try:
             return await transport.drive(steps)
         except InvalidRequest as error:
-            explain_unknown_limits(error)
+            explain_newer_options(error)
             if (body := comparing_headers(call.body, error)) is None or body == call.body:
                 raise
         return await self._call(call._replace(body=body), max(1, ends_ms - route.policy.now_ms()))
