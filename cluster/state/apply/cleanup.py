@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import endings, tables
+from timeball.cluster.state.apply.durable.replies import PREDECESSOR
 from timeball.cluster.state.apply.executions import finish_cancelled, request_cancel, reschedule
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -34,7 +35,7 @@ def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = F
     """Cancel an unfinished execution that was looked up for a change. `why` is for its event."""
     table, waits = execution.table, execution.state is ExecutionState.SCHEDULED
     timeout_ms = execution.job.options.cleanup_timeout_ms
-    has_begun = not waits or (table is not None and bool(table.checkpoints))
+    has_begun = not waits or (table is not None and bool(table.checkpoints.keys() - {PREDECESSOR}))
     tables.end_pause(store, execution)
     store.deadlines.discard(execution)
     if force:

@@ -34,6 +34,14 @@ RULES = (
         SUCCESSOR,
     ),
     Mutant(
+        "cancelled-successor-frees-the-key",
+        "A job that ends before its predecessor gives the key back to it.",
+        f"{APPLY}/durable/endings.py::execution_ended",
+        "give_key_back(store, execution)",
+        "pass",
+        ["test_jobs_of_a_key_do_not_overlap_after_a_waiting_one_is_cancelled"],
+    ),
+    Mutant(
         "time-repair-starts-a-successor",
         "A repair of the time leaves a successor waiting.",
         f"{APPLY}/rewind.py::_due_ms",

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
-from timeball.cluster.state.apply.durable.replies import announce
+from timeball.cluster.state.apply.durable.replies import announce, give_key_back
 from timeball.cluster.state.apply.durable.streams import discard_calls
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
@@ -43,6 +43,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
     table.scope = ()
+    give_key_back(store, execution)
     announce(store, execution)
     link = table.parent
     if link is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
@@ -16,7 +17,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointStatus,
 )
-from timeball.cluster.state.schema.requests import AwaitedReply
+from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
 from timeball.cluster.state.store import Store
 
 PREDECESSOR: Final = "$predecessor"
@@ -59,6 +60,28 @@ def start_after(store: Store, successor: Execution, predecessor: Execution) -> N
     tables.table_of(store, successor).has_suspended = True
     _set_due(store, successor, FOREVER_MS)
     tables.begin_suspension(store, successor, (PREDECESSOR,))
+
+
+def give_key_back(store: Store, ended: Execution) -> None:
+    """If an execution has ended before its predecessor, let that one hold the key again.
+
+    The key's next job would otherwise begin beside it.
+    """
+    wait = tables.table_of(store, ended).checkpoints.get(PREDECESSOR)
+    if wait is None or tables.has_outcome(store, wait):
+        return
+    awaited, key = awaited_by(wait.message), store.keys.kept(ended.job.id)
+    job = None if awaited is None else store.jobs.get(awaited.job)
+    if job is None or key is None or job.idempotency_key != ended.job.idempotency_key:
+        return
+    store.keys.release(ended.job.id)
+    name = key_name(job.idempotency_key, job.queue, within_queue=isinstance(key.name, tuple))
+    holder = store.keys.find(name, store.log_time_ms)
+    if isinstance(job.executions, Execution) and (holder is None or holder.window_ms):
+        store.will_change(job.executions)
+        head = name, job.created_ms, key.fingerprint, job.id, job.executions.nominal_ms
+        store.keys.keep(held := IdempotencyKey(*head, UNTIL_ENDED))
+        store.keys.hold(held)
 
 
 def _set_due(store: Store, execution: Execution, due_ms: int) -> None:

@@ -10,7 +10,7 @@ from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.definitions import KeyRule
+from timeball.cluster.state.schema.definitions import KeyRule, Options
 from timeball.cluster.state.schema.durable import CheckpointStatus, WriteStatus
 from timeball.cluster.state.schema.requests import (
     CLOSE,
@@ -104,6 +104,20 @@ def test_successor_waits_for_the_closed_job_through_a_snapshot_and_a_time_repair
     getattr(driver, end)(first)
     assert (second.table.checkpoints, second.table.unread) == ({}, 2)
     assert driver.can_claim(second)
+
+
+@pytest.mark.parametrize("cleanup_ms", [0, 60_000])
+def test_jobs_of_a_key_do_not_overlap_after_a_waiting_one_is_cancelled(driver, cleanup_ms):
+    first = closed(driver)
+    second = recipient(driver, "second", options=Options(cleanup_timeout_ms=cleanup_ms))
+    driver.apply(op.CancelJobs([second.job.id]))
+    assert second.state is ExecutionState.CANCELLED
+    driver.check()
+    third = recipient(driver, "third")
+    assert not driver.can_claim(third)
+    driver.complete(first)
+    assert driver.can_claim(third)
+    driver.check()
 
 
 def test_successor_does_not_start_before_its_own_delay(driver):
