@@ -57,7 +57,9 @@ async def cluster(tmp_path_factory, provider):
                 raise ValueError
 
             async with Worker(client, tasks=[fail]):
-                job = await client.create(queue, {"task": f"{queue}.fail", "args": {}})
+                job = await client.create(
+                    queue=queue, payload={"task": f"{queue}.fail", "args": {}}
+                )
                 await client.wait(job.execution_id)
         await one.caught_up()
         yield one
@@ -129,7 +131,7 @@ async def test_person_sees_and_does_only_what_their_groups_allow(
         await expect(tab.button(f"Edit queue {queue}")).to_have_count(int(is_admin))
     await tab.go("cluster")
     await expect(page.get_by_role("heading", name="API keys")).to_have_count(int(is_admin))
-    assert await page.evaluate(POST, "/v1/cluster/snapshot") == (200 if is_admin else 403)
+    assert await page.evaluate(POST, "/v1/cluster/snapshot") == (202 if is_admin else 403)
     await expect(page.get_by_role("link", name="Sign out")).to_be_visible()
     tab.allow_failed_requests("403")
 
