@@ -1,10 +1,12 @@
 """`timeball worker MODULE` and `timeball dev MODULE` as real processes."""
 
 import asyncio
+import json
 import os
 import re
 import signal
 import time
+import urllib.request
 from collections import Counter
 
 import pytest
@@ -106,6 +108,22 @@ async def test_first_signal_drains_the_workers_and_a_second_releases_their_jobs(
         "due",
     )
     await project.client.cancel(hangs.split("-")[0])
+
+
+async def test_until_empty_ends_all_processes_after_the_last_job(project, shared_cluster):
+    slow = await project.submit(until="go")
+    for url in shared_cluster.urls:  # as KEDA reads it
+        path = f"{url}/v1/queues/{project.queue}/slots"
+        with await asyncio.to_thread(urllib.request.urlopen, path) as response:
+            assert json.load(response)["usable_slots"] == 1
+    worker = await project.run("worker tasks --processes 2 --until-empty")
+    await worker.ready(2)
+    await asyncio.sleep(2)
+    assert "queues are empty" not in worker.output
+    (project.directory / "go").touch()
+    assert await worker.exit_code() == 0
+    assert worker.output.count("queues are empty") == 2
+    assert await project.result(slow)
 
 
 async def test_crashed_processes_restart_with_backoff_and_orphaned_processes_drain(project):

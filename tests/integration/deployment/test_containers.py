@@ -40,13 +40,19 @@ def http_status(machine, url):
 
 
 def prepare_worker(machine, directory, host):
-    """Create the worker's key as the guide says, and a module of tasks."""
-    create_key = shell_blocks("deployment.md", "Workers")[0]
-    machine.shell(f'cd "$1"; {create_key}', directory, environ=connect(directory / "cluster", host))
+    """Create a module of tasks, the worker's key and the queue's limit as the guide says."""
     (directory / "app").mkdir()
     (directory / "app/tasks.py").write_text(
-        "from timeball.client import task\n@task\ndef work(): ...\n"
+        "from timeball.client import App\napp = App('shop')\n"
+        "app.queue('default', max_concurrency=77)\n@app.task\ndef work(): ...\n"
     )
+    environ = connect(directory / "cluster", host)
+    for section in ("Workers", "Apply the declarations"):
+        step = shell_blocks("deployment.md", section)[0]
+        machine.shell(f'cd "$1"; {step}', directory, environ=environ)
+    assert '"max_concurrency":77' in machine.run(
+        ["timeball", "queue", "show", "default", "--json"], environ
+    ).replace(" ", "")
 
 
 def assert_secure(client, node):

@@ -8,6 +8,9 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+from cloudcoil.models.keda import v1alpha1 as keda
+
 from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
 from timeball.cluster.exit_codes import EXIT_HALTED, EXIT_REMOVED
 
@@ -47,6 +50,21 @@ def test_the_manifests_match_the_kubernetes_schemas():
     validate = [BIN / "kubernetes-validate", "--strict", CONFIGS / "kubernetes.yaml"]
     output = subprocess.check_output(validate, text=True)
     assert output.count(" passed for ") == len(manifests())
+
+
+def test_the_autoscaler_matches_the_schemas_of_keda_and_names_the_workers():
+    objects = manifests("keda.yaml")
+    for (kind, _), document in objects.items():
+        getattr(keda, kind).model_validate(document, strict=True, extra="forbid")
+    scaled = objects["ScaledObject", "timeball-worker"]
+    spec = scaled["spec"]
+    assert spec["minReplicaCount"] == 0
+    assert ("Deployment", spec["scaleTargetRef"]["name"]) in manifests()
+    assert ("TriggerAuthentication", spec["triggers"][0]["authenticationRef"]["name"]) in objects
+    with pytest.raises(ValueError, match="minReplicas"):
+        keda.ScaledObject.model_validate(
+            scaled | {"spec": spec | {"minReplicas": 0}}, extra="forbid"
+        )
 
 
 def test_the_manifests_let_a_new_cluster_form_and_keep_its_quorum():
