@@ -4,7 +4,9 @@
 
 An answer is queued at once, so it is stored before any call that begins later. If the table has a
 call that the replay has yet to make, and no answer, then code without the patch has passed here.
-Outcomes are replayed in their recorded order (see `order`), so this holds across async branches.
+Outcomes are replayed in their recorded order (see `order`), so this holds across async branches,
+unless one waits outside a durable call and lags behind. That does not matter to a branch that has
+got further than in any earlier run. Any other is warned about if no stored call of its own follows.
 An answer never waits and takes no turn, so adding or removing a patch changes no race.
 """
 
@@ -14,7 +16,7 @@ import threading
 import time
 from contextvars import ContextVar
 
-from timeball.client.durable.branches import current_branch, is_alone
+from timeball.client.durable.branches import Task, current_branch, is_alone, root_of
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.names import TRIED, Names
 from timeball.client.durable.raised import MARKER
@@ -30,6 +32,10 @@ _CHECK_S, _CATCH_UP_S = 0.005, 5.0
 
 _REACHED: ContextVar[tuple[object, int]] = ContextVar("timeball_reached", default=(None, -1))
 """The call of the handler, and the highest place in the table that this branch has replayed."""
+_AHEAD: ContextVar[object] = ContextVar("timeball_ahead", default=None)
+"""The call of the handler, if this branch has seen an outcome that no earlier run has seen."""
+_DOUBTED: ContextVar[tuple[str, ...]] = ContextVar("timeball_doubted", default=())
+"""The patches that were False in this branch since it last made a stored call."""
 
 
 class Patches:
@@ -54,6 +60,8 @@ class Patches:
                 self._note(*fact.value)
         self._reasons: dict[str, str] = {}
         """By a stored call that was still to be made, a patch that was False because of it."""
+        self._doubted: set[str] = set()
+        """The patches that may be False only because of the calls of another branch."""
         self._names = Names()
         self._passes: dict[str, tuple[object, int, bool]] = {}
         """By name: the line that has asked first, how often it has, and its latest answer."""
@@ -66,6 +74,16 @@ class Patches:
         if (place := self._places.get(name)) is not None:
             self._reached = max(self._reached, place)
             _REACHED.set((self, max(self._reached_in_branch(), place)))
+            if self._doubted:
+                self._doubted -= set(self._doubted if _is_only_branch() else _DOUBTED.get())
+                _DOUBTED.set(())
+
+    def note_outcome(self, name: str, task: Task | None) -> None:
+        """Record that the current branch sees the outcome of a call."""
+        is_first_seen = name in self._places and name in self._waits.turns.newly_placed
+        # The handler's own task may have been alone in an earlier run, which then recorded nothing.
+        if is_first_seen and task is not None and root_of(task) is not task:
+            _AHEAD.set(self)
 
     def answer(self, name: str, line: object) -> bool:
         """Return whether to take the new code. Raises `CheckpointError`.
@@ -88,6 +106,9 @@ class Patches:
             if not is_new:  # one fact serves all the passes that a replay finds
                 self._reasons |= {call: name for _, call in (self._unmade or [])[-1:]}
                 self._table.unqueue(_fact_of(name, self._old.get(name, 0)))
+                if not (is_thread or _is_only_branch()):
+                    self._doubted.add(name)
+                    _DOUBTED.set((*_DOUBTED.get(), name))
             self._note(name, number, is_new)
             self._table.add_value_fact(_fact_of(name, number), [name, number, is_new])
         self._passes[name] = line, number, is_new
@@ -103,6 +124,12 @@ class Patches:
                     "patch, the answer may be wrong: keep making it, and get a loop's items from a "
                     "checkpoint"
                 )
+        for name in sorted(self._doubted):
+            self._context.warn(
+                f"patched({name!r}) was False, but only other branches have stored later calls. If "
+                "its branch waits outside a durable call before the patch, the answer may be "
+                "wrong: make that wait durable"
+            )
 
     def _note(self, name: str, number: int, is_new: bool) -> None:
         if is_new:
@@ -116,8 +143,7 @@ class Patches:
 
     def _has_passed(self) -> bool:
         """A call that precedes what this branch has replayed is one that a deploy has removed."""
-        is_only_branch = is_alone(current_branch(current_loop() is None))
-        reached = self._reached if is_only_branch else self._reached_in_branch()
+        reached = self._reached if _is_only_branch() else self._reached_in_branch()
         delivered, enqueues = self._limits.delivered, self._context.started_work
         with self._lock:
             if (unmade := self._unmade) is None:
@@ -126,7 +152,7 @@ class Patches:
                 ]
             while unmade and unmade[-1][1] in self._limits.made:
                 unmade.pop()
-            if unmade and unmade[-1][0] > reached:
+            if unmade and unmade[-1][0] > reached and _AHEAD.get() is not self:
                 return True
         has_changes = enqueues is None or enqueues.has_unmatched  # None until the first change
         return has_changes and any(x.name.startswith(ENQUEUED) for x in delivered[reached + 1 :])
@@ -151,6 +177,10 @@ class Patches:
             return False
         finally:
             del self._asking[thread]
+
+
+def _is_only_branch() -> bool:
+    return is_alone(current_branch(current_loop() is None))
 
 
 def _calls_of(stored: Checkpoint) -> list[str]:

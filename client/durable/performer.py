@@ -235,6 +235,7 @@ class Performer:
                     await self._waits.hold(calls, task)
             if then is None:
                 await self._waits.take_turn(calls[0].name, task, is_new)
+                self.patches.note_outcome(calls[0].name, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)  # another branch has found their deadline
             else:

@@ -82,6 +82,8 @@ class Turns:
         self._ahead = OrderedDict.fromkeys(self.order.sequence)
         """The outcomes that have a place and have not had their turn."""
         self._placed = set(self._ahead)
+        self.newly_placed: set[str] = set()
+        """The outcomes that had no place, so that no call of an earlier run has followed them."""
         self._previous = ""
         self._replayed_ms = 0.0
         """The time up to which the outcomes that precede the record have had their turn."""
@@ -274,6 +276,7 @@ class Turns:
         for turn in turns:
             self.order.add(turn.name, after)
             self._ahead[after := turn.name] = None
+            self.newly_placed.add(turn.name)
         self._placed.update(self._ahead)
         self._unsorted.clear()
 

@@ -25,6 +25,14 @@ RULES = (
         ["test_a_call_that_a_deploy_has_removed_does_not_hide_a_later_patch"],
     ),
     Mutant(
+        "patch-is-hidden-by-a-lagging-branch",
+        "A branch that has got further than in any earlier run takes its patch.",
+        f"{PATCHES}.note_outcome",
+        "_AHEAD.set(self)",
+        "pass",
+        ["test_a_branch_that_lags_in_the_replay_does_not_hide_the_patch_of_another"],
+    ),
+    Mutant(
         "patch-answer-is-not-stored",
         "Every replay gets the same answer from a patch.",
         f"{PATCHES}.answer",

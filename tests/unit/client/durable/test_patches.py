@@ -244,3 +244,44 @@ async def test_an_enqueue_before_a_failure_shows_which_code_has_passed(code, fir
     async with running(code, article) as job:
         await code.deploy(2)
         assert await job.result() is (first == 2)
+
+
+async def test_a_branch_that_lags_in_the_replay_does_not_hide_the_patch_of_another(code):
+    async def lagging():
+        await asyncio.sleep(1)
+        await current_execution().receive("end")
+
+    async def posting():
+        await current_execution().receive("submitted")
+        await code.post()
+
+    async def article():
+        await asyncio.gather(posting(), lagging())
+
+    async with running(code, article) as job:
+        await code.deploy(2, "submitted", "end")
+        await job.result()
+        assert code.done == ["moderate", "publish"]
+        assert not (await code.client.execution(job.execution_id)).warnings
+
+
+@pytest.mark.parametrize("has_passed", [False, True])
+async def test_an_answer_that_rests_on_other_branches_causes_a_warning(code, has_passed):
+    async def failing():
+        await asyncio.sleep(2)
+        await code.do("other")
+        if code.version == 1:
+            raise OSError("try again")
+
+    async def posting():
+        await asyncio.sleep(10 if code.version == 1 and not has_passed else 1)
+        await code.post()
+
+    async def article():
+        await asyncio.gather(posting(), failing())
+
+    async with running(code, article) as job:
+        await code.deploy(2)
+        await job.result()
+        warnings = " ".join((await code.client.execution(job.execution_id)).warnings)
+        assert ("only other branches" in warnings) is not has_passed
