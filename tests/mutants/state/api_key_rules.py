@@ -82,8 +82,8 @@ RULES = (
     Mutant(
         "admin-event-below-level-3",
         "Below feature level 3, admin actions are proposed without an event.",
-        "cluster/api/writes.py::audited",
-        " or call.services.state.level < feature_levels.ADMIN_EVENTS",
+        "cluster/api/auditing.py::Auditor.wrap",
+        " and level >= feature_levels.ADMIN_EVENTS",
         "",
         ["test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work"],
     ),
