@@ -258,8 +258,9 @@ def start_worker(
         shared["tags"] = (*tags, *commands.tags)
     if tasks:
         shared |= {"urls": connection, "queues": queues, "concurrency": slots, "health": health}
+        shared["until_empty"] = until_empty
         with exit_on_error(WorkerStartError):
-            keywords = _task_keywords(given, quiet) | {"until_empty": until_empty}
+            keywords = _task_keywords(given, quiet)
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
     _reject_options(given, "requires a module with tasks", *flags_of(_TASK_OPTIONS))
