@@ -139,9 +139,10 @@ class InlineWorker:
                 return reply
             if not (self._rules.immediate or self._running):
                 raise AssertionError(
-                    "the test waits for the result or a stream of a job that has only been "
+                    "the test waits for a result, reply or stream of a job that has only been "
                     "recorded: call run_due() or run_until_idle() first, or use ImmediateCluster; "
-                    "to read what a stream has so far, pass follow=False"
+                    "to read what a stream has so far, pass follow=False; for a reply, call "
+                    "send_message, run_due() and then ask, with the same message_id"
                 )
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)

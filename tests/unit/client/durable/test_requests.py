@@ -20,7 +20,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.state.model import durable as tables
 from timeball.cluster.state.model import requests
 
@@ -268,6 +268,16 @@ async def test_plain_task_in_a_process_replies_asks_and_starts():
         forwarder = await relay.submit(cluster.client(), job.id)
         assert await forwarder.ask("withdraw", 4, int) == 6
         assert await collect.result(cluster.client(), await forwarder.result()) == [0, 4]
+
+
+def test_recording_cluster_says_how_to_get_a_reply():
+    with RecordingCluster(tasks=[account]) as cluster:
+        job = account.enqueue(10)
+        job.send_message("withdraw", 1, message_id="a")
+        cluster.run_due()
+        assert job.ask("withdraw", 1, int, message_id="a") == 9
+        with pytest.raises(AssertionError, match="with the same message_id"):
+            job.ask("withdraw", 1, int)
 
 
 def test_requests_work_in_an_inline_cluster():
