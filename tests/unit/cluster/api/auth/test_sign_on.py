@@ -118,7 +118,7 @@ async def test_long_polls_and_streams_end_when_the_token_expires(tmp_path):
     token = PROVIDER.token("reader", exp=nodes.true_ms() // 1000 + 3)
     stream = await nodes.ask(token, "GET", "/v1/events")
     assert stream.status == 200
-    wait = status(nodes, token, "GET", f"/v1/executions/{job['execution_id']}?wait_ms=30000")
+    wait = status(nodes, token, "GET", f"/v1/executions/{job['execution_id']}", prefer="wait=30")
     async with asyncio.timeout(4):
         ended = await asyncio.gather(wait, read_stream(stream), return_exceptions=True)
     assert (ended[0], type(ended[1])) == (401, StreamBroken)
