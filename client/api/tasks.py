@@ -35,7 +35,7 @@ class TaskCalls(BaseClient):
                 yield each
 
     async def enqueue_task(
-        self, task: str, args: Any = None, *, request_id: str | None = None, **options: Any
+        self, /, task: str, args: Any = None, *, request_id: str | None = None, **options: Any
     ) -> messages.JobCreated:
         """Create a job of a declared task by its name, with the task's own options.
 

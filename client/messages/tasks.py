@@ -82,7 +82,8 @@ class TaskView(Answer, frozen=True):
     name: str
     queue: str
     app: str
-    definition: TaskDefinition
+    definition: dict[str, Any]
+    """The fields of `TaskDefinition`. It is a plain map, because later releases add options."""
 
 
 class TaskList(Answer, frozen=True):
@@ -112,6 +113,13 @@ class NewTaskJob(Request, frozen=True, kw_only=True, omit_defaults=True):
     partition_key: _JobKey | UnsetType = UNSET
     tags: Tags | UnsetType = UNSET
     expires_at: Instant | UnsetType = UNSET
+
+
+class TaskJobPreview(Answer, frozen=True):
+    """What a call would create. `job` has the fields of `NewJob`."""
+
+    job: dict[str, Any]
+    warnings: list[str]
 
 
 def batch_key(values: list[Any], is_sensitive: bool) -> str:

@@ -67,8 +67,8 @@ def _table(tasks: list[TaskView]) -> str:
             one.name,
             one.queue,
             one.app,
-            ", ".join(one.definition.schema.get("properties", ())),
-            first_line(one.definition.description),
+            ", ".join(one.definition["schema"].get("properties", ())),
+            first_line(one.definition["description"]),
         )
         for one in tasks
     ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 
+from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
 
 from timeball.client import messages
@@ -23,7 +24,7 @@ from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key, parse_request_id
 from timeball.cluster.api.parsing.jobs import JobParser
-from timeball.cluster.api.parsing.task_calls import definition_of, job_of_call
+from timeball.cluster.api.parsing.task_calls import job_of_call
 from timeball.cluster.api.spec import (
     IDEMPOTENCY_KEY_HEADER,
     LIMIT_REACHED,
@@ -62,7 +63,10 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
     ]
     page = heapq.nsmallest(count, later, key=lambda one: (one.name, one.queue))
     page = page[: count_fitting([len(one.definition) for one in page])]
-    views = [messages.TaskView(one.name, one.queue, one.app, definition_of(one)) for one in page]
+    views = [
+        messages.TaskView(one.name, one.queue, one.app, msgpack.decode(one.definition))
+        for one in page
+    ]
     cursor = f"{page[-1].name}/{page[-1].queue}" if len(page) < len(later) else None
     return messages.TaskList(views, cursor, call.services.applied_index)
 
@@ -111,15 +115,18 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     permission=permissions.SUBMIT,
     kind="read",
     body=messages.NewTaskJob,
-    replies={200: Reply(messages.NewJob, "The job, for a schedule, a message or a workflow.")},
+    replies={
+        200: Reply(messages.TaskJobPreview, "The job, for a schedule, a message or a workflow.")
+    },
     problems=(Conflict,),
 )
-async def preview_task(call: ApiCall) -> messages.NewJob:
+async def preview_task(call: ApiCall) -> messages.TaskJobPreview:
     body: messages.NewTaskJob = call.body()
     await call.wait_until_fresh()
     call.require_access(body.queue)
     task = _find(call, call.request.parameters["task"], body.queue)
-    return job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")[0]
+    job, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
+    return messages.TaskJobPreview(to_builtins(job), warnings)
 
 
 def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:

@@ -42,11 +42,6 @@ _FORMATS: dict[str, Any] = {
 """Unlike JSON Schema, Python allows these without a time zone."""
 
 
-def definition_of(task: TaskDeclaration) -> TaskDefinition:
-    """Decode what a worker has declared."""
-    return _decode(task.definition)
-
-
 @functools.lru_cache(maxsize=256)
 def _compiled(packed: bytes) -> tuple[TaskDefinition, Validator]:
     """Raises ValueError for an invalid schema, or one that refers to another document."""

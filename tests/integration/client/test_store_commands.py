@@ -38,7 +38,7 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
             Client(cluster.urls, api_key=keys["work"]) as client,
             Worker(client, tasks=[shout]),
         ):
-            job = await shout.submit(submitter, "a" * 2_000_000, "s" * 100_000)
+            job = await shout.submit(submitter, "a" * 2_000_000, "s" * 1_100_000)
             await admin.wait(job.id)
             assert (await client.clean_store()).kept == 3
             assert (await client._call(FIND_UNUSED)).prefixes == ["0" * 16]
@@ -52,7 +52,7 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
         assert await run("store", "get", job.id, "--argument", "secret") == "***"
         assert json.loads(await run("store", "clean", "--json"))["kept"] == 3
 
-        file, text = tmp_path / "schedules.toml", "p" * 100_000
+        file, text = tmp_path / "schedules.toml", "p" * 1_100_000
         await admin.put_job("raw", schedule=Cron("0 3 * * *"), payload=text)
         await admin.put_job("flow", schedule=Cron("0 3 * * *"), steps={"a": NewStep(payload=text)})
         file.write_text(await run("schedule", "export"))

@@ -198,7 +198,11 @@ async def test_what_only_python_can_compute_is_never_dropped_silently():
     nodes = await declared(charge, app.task(name="odd", priority=12)(charge.function))
     refused = await call(nodes)
     assert (refused.status, "computes" in refused.body["detail"]) == (400, True)
-    reply = await call(nodes, limits=[{"name": "tokens", "cost": 9}])
+    stated = {"args": ARGS, "limits": [{"name": "tokens", "cost": 9}]}
+    reply = await call(nodes, **stated)
+    preview = await nodes.admin("POST", "/v1/tasks/charge/preview", stated)
+    copy = await nodes.admin("POST", "/v1/jobs", preview["job"])
+    assert stored(nodes, copy["job_id"]) == stored(nodes, reply.body["job_id"])
     assert "before_enqueue" in reply.body["warnings"][0]
     job = await nodes.admin("GET", f"/v1/jobs/{reply.body['job_id']}")
     assert job["limits"] == [{"name": "tokens", "cost": 9}]
@@ -253,7 +257,10 @@ async def test_old_worker_does_not_undo_a_task_but_a_rollback_does(change):
     async def declare(request):
         (result,) = await nodes.client().declare_tasks(request)
         (task,) = [one async for one in nodes.client().tasks()]
-        return result.status, (task.queue, task.definition.options.priority) == ("default", 5)
+        return result.status, (task.queue, task.definition["options"].get("priority", 5)) == (
+            "default",
+            5,
+        )
 
     assert await declare(old) == ("created", True)
     assert await declare(new) == ("changed", False)
@@ -317,7 +324,7 @@ async def test_a_worker_declares_its_tasks_without_their_secret_defaults(caplog)
         await cluster.advance(SECOND)
         client = cluster.client()
         (task,) = [one async for one in client.tasks()]
-        assert task.definition.description == "Charge a card."
+        assert task.definition["description"] == "Charge a card."
         assert "hunter2" not in str(task)
         created = await client.enqueue_task("charge", ARGS)
         assert (await client.wait(created.execution_id)).result == "acme"

@@ -122,8 +122,8 @@ function callOf(values) {
  * @param {Record<string, string>} values
  * @returns {Promise<Api.NewJob>}
  */
-function jobOfDeclared(values) {
-  return send("POST", path`v1/tasks/${values.task.trim()}/preview`, callOf(values));
+async function jobOfDeclared(values) {
+  return (await send("POST", path`v1/tasks/${values.task.trim()}/preview`, callOf(values))).job;
 }
 
 /**
