@@ -181,7 +181,7 @@ class Gatekeeper:
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
             self.table.bound[execution] = reserve(lane.gates, entry.uses)
-        lane.home.turn = self.table.next_number()
+        lane.home.turn, lane.home.served = self.table.next_number(), entry.uses
         lane.moves = lane.lapses = 0
         self.remove(execution)
         if not is_bound:
@@ -258,7 +258,7 @@ class Gatekeeper:
         for name, entry in list(self.tickets[execution].items()):
             known = None if table is None else table.checkpoints.get(name)
             if known is not None and known.status is not CheckpointStatus.PENDING:
-                entry.lane.home.turn = self.table.next_number()
+                entry.lane.home.turn, entry.lane.home.served = self.table.next_number(), entry.uses
                 self._remove(entry)
             elif execution.state not in HELD:
                 self._remove(entry)
@@ -347,12 +347,14 @@ class Gatekeeper:
 
     def _move(self, lane: Lane, left: Gate | None, now_ms: int) -> None:
         """Offer a lane's head, or make the lane wait. It has just had its turn at `left`."""
-        if self._gathers(lane, now_ms) or not self._passes(lane, left, now_ms):
-            return
         assert lane.head is not None
-        lane.is_offered = True
+        if self._gathers(lane, now_ms):
+            return
         if left is not None and lane.queue is not None and self._is_awaited(lane.head.execution):
-            lane.queue.claimed.add(lane.needs)
+            lane.queue.claimed.add(lane.needs)  # also if another gate stops it: it needs promises
+        if not self._passes(lane, left, now_ms):
+            return
+        lane.is_offered = True
         if lane.queue is None or (left is not None and _is_expected(lane)):
             self._promise(lane, lane.gates, lane.head.uses, now_ms)
             for _ in range(lane.batch_count - 1 if lane.promised else 0):
@@ -394,8 +396,7 @@ class Gatekeeper:
                 self._put_aside(lane, head, gate, now_ms)
                 return False
             if not reason and gate.line and gate is not left and gate not in dict(promised):
-                first = gate.first()
-                reason = EARLIER_JOBS if first is not None and first.rank() < lane.rank() else ""
+                reason = EARLIER_JOBS if gate.has_earlier(lane) else ""
             if not reason:
                 open_gates.append(gate)
                 continue

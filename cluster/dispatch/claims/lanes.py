@@ -56,7 +56,7 @@ class Gate:
 
     __slots__ = (
         *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
-        *("stale", "timer", "turn", "waiting"),
+        *("served", "stale", "timer", "turn", "waiting"),
     )
 
     def __init__(self, name: str, key: str, is_named: bool, turn: int) -> None:
@@ -66,6 +66,8 @@ class Gate:
         self.is_named = is_named
         self.turn = turn
         """Increases whenever a lane whose home this is has been served."""
+        self.served: Uses = ()
+        """The uses that were served then. Only at their gates was that its turn."""
         self.lanes = 0
         """How many lanes pass it."""
         self.places = self.cost = 0
@@ -89,11 +91,18 @@ class Gate:
             if lane.stay != stay:
                 heappop(line)
                 self.stale -= 1
-            elif rank[2] != lane.home.turn:
+            elif rank[2] != lane.home.turn and self._is_among(lane.home.served):
                 heapreplace(line, (lane.rank(), stay, lane))
             else:
                 return lane
         return None
+
+    def has_earlier(self, lane: Lane) -> bool:
+        """Return whether a lane that waits here goes before this one."""
+        return self.first() is not None and self.line[0][0] < lane.rank()
+
+    def _is_among(self, uses: Uses) -> bool:
+        return (self.name, self.key) in [(use.limit, use.key) for use in uses]
 
     def forget(self, lane: Lane) -> None:
         """Note that a lane has stopped waiting here, and so has changed its `stay`."""

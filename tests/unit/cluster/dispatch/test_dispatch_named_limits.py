@@ -131,6 +131,23 @@ async def test_job_that_waits_for_one_limit_keeps_nothing_of_another(world):
     assert names(await world.claim(n=9)) == single
 
 
+async def test_key_keeps_its_turn_while_its_jobs_without_the_shared_limit_run(world):
+    await declare(world, places=1)
+    await declare(world, "tenant", places=5)
+    mine = LimitUse("tenant", "mine")
+    await world.create(*[job(api(), LimitUse("tenant", key)) for key in "abc" * 9])
+    (running,) = await world.claim()
+    (waiting,) = await world.create(job(api(), mine))
+    served = []
+    for _ in range(6):
+        await world.create(job(mine, queue="light"))
+        await world.succeed(*await world.claim("light"))
+        await world.succeed(running)
+        (running,) = await world.claim()
+        served += names([running])
+    assert waiting in served
+
+
 async def test_job_with_two_busy_limits_is_not_starved(world):
     uses = LimitUse("a"), LimitUse("b")
     for use in uses:
