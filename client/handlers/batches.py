@@ -85,7 +85,9 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
     follow_ups = None if isinstance(ended, BaseException) else call.follow_ups
     for job in jobs:
         outcome = outcomes.get(job.delivery.token)
-        if isinstance(outcome, BaseException):
+        if job.token not in outcomes:
+            job.follow_ups = None  # its next call adds them again
+        elif isinstance(outcome, BaseException):
             job.output, job.retry_on = job.output or call.output, call.retry_on
         elif follow_ups is not None:
             _add_follow_ups(job, follow_ups.encoded)

@@ -43,6 +43,10 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
+class MixedBatch(Exception):
+    """The items of a call are not equal in `per`. It is halved, like any call that fails."""
+
+
 class BatchTask(Task[[T], R]):
     """The task of `App.batch`. `enqueue` takes one item, and its job has that item's result."""
 
@@ -148,6 +152,11 @@ class BatchTask(Task[[T], R]):
     async def _results(
         self, call: ExecutionContext, jobs: list[ExecutionContext], items: list[Any], blocking: bool
     ) -> Sequence[object]:
+        # The cluster compares the keys from the enqueue, which an edit or a deploy can outdate.
+        for path in self._per if len(items) > 1 else ():
+            first = reduce(_field, path, items[0])
+            if any(reduce(_field, path, item) != first for item in items):
+                raise MixedBatch(f"the items differ in {'.'.join(path)!r}")
         function: Callable[[], Any] = partial(self._of_list, items)
         if self.sensitive:  # the error of one job may quote the item of another
             mark_sensitive(call, self.sensitive, {self._argument: items})

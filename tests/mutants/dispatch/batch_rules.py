@@ -59,6 +59,22 @@ RULES = (
         [KEYS],
     ),
     Mutant(
+        "edited-items-share-a-call",
+        "The worker checks that the items of a call are equal in `per`.",
+        "client/tasks/batch.py::BatchTask._results",
+        "len(items) > 1",
+        "False",
+        ["test_job_with_an_edited_item_shares_no_call_with_its_former_key"],
+    ),
+    Mutant(
+        "halves-repeat-follow-ups",
+        "The follow-ups of a failed call are dropped.",
+        "client/handlers/batches.py::end_call",
+        "job.follow_ups = None",
+        "pass",
+        ["test_halved_call_adds_each_follow_up_once"],
+    ),
+    Mutant(
         "batch-does-not-wait",
         "The leader offers a batch only when it is full or has waited.",
         f"{GATES}._gathers",

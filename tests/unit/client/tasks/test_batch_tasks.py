@@ -268,6 +268,56 @@ async def test_batch_jobs_are_children_steps_and_have_follow_ups(app, calls):
     assert list(map(sorted, calls)) == [[0, 1, 2], [10, 20], [20, 40]]
 
 
+async def test_halved_call_adds_each_follow_up_once(app, calls):
+    double = doubler(app, calls)
+
+    @app.batch(size=4, retry=ONCE)
+    async def announce(numbers: list[int]) -> None:
+        for job, number in zip(current_execution().batch, numbers, strict=True):
+            job.follow_up(double.step(number))
+        if 3 in numbers:
+            raise ValueError("bad")
+
+    async with VirtualCluster(tasks=app) as cluster:
+        await announce.aenqueue_many(each(range(4)))
+        await cluster.run_until_idle()
+    assert sorted(number for call in calls for number in call) == [0, 1, 2]
+
+
+async def test_job_with_an_edited_item_shares_no_call_with_its_former_key(app):
+    @app.batch(size=3, per="index")
+    async def indexes(documents: list[Document]) -> list[str]:
+        return [documents[0].index] * len(documents)
+
+    async with VirtualCluster(tasks=app) as cluster:
+        first = await indexes.aenqueue(Document("books", ""))
+        await first.result()
+        jobs = await indexes.aenqueue_many(each([Document("books", "")] * 2))
+        edit = {"documents": {"index": "films", "text": ""}}
+        copy = await cluster.client().rerun(first.job_id, edit)
+        jobs = [*jobs, await indexes.ajob(copy.execution_id)]
+        assert await outcomes(jobs) == ["books", "books", "films"]
+
+
+async def test_job_with_two_busy_limits_runs_although_its_task_is_new(app):
+    limits = [app.limit(name, max_concurrency=1) for name in "ab"]
+
+    @app.task
+    async def busy(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @app.task(limits=limits)
+    async def both() -> None: ...
+
+    async with VirtualCluster(tasks=app) as cluster:
+        for limit, seconds in zip(limits, (3.0, 3.7), strict=True):
+            await busy.with_options(limits=[limit]).aenqueue_many(each([seconds] * 20))
+        await cluster.advance(seconds=1)
+        job = await both.with_options(priority=9).aenqueue()
+        await cluster.advance(seconds=30)
+        assert await job.state() == "succeeded"
+
+
 async def test_limits_count_jobs_and_still_give_whole_batches(app, calls):
     api = app.limit("api", rate_limit=RateLimit(executions=8, per=timedelta(minutes=1)))
 
