@@ -24,6 +24,7 @@ from timeball.client.cli.schedule_files.crontab_mail import MailRules
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
 from timeball.client.cli.schedule_files.upload import Change, Declaration, InvalidFile, Upload
+from timeball.client.headers import is_call
 from timeball.client.sensitive import names_in
 from timeball.client.times import ScheduleWarning
 
@@ -152,8 +153,8 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
 
     views = cli.call(fetch)
     named = [view for view in views if view.name]
-    if not show_sensitive and (hidden := [masked(view) for view in named]) != named:
-        named = hidden
+    if not show_sensitive and any(_has_sensitive(view.job) for view in named):
+        named = [masked(view) for view in named]
         output.warn(
             "sensitive arguments are masked, so the file cannot be applied as it is: "
             "pass --show-sensitive"
@@ -165,6 +166,11 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
     whole = owner if owner and of_file and queue is None else ""
     cli.show(named, lambda _: write_schedule_file(whole, named).removesuffix("\n"))
+
+
+def _has_sensitive(job: messages.JobView) -> bool:
+    payloads = [job.payload, *(step.get("payload") for step in (job.steps or {}).values())]
+    return any(is_call(payload) and names_in(payload) for payload in payloads)
 
 
 async def _whole(client: Client, job: messages.JobView, show_sensitive: bool) -> messages.JobView:
