@@ -7,7 +7,7 @@ and one that no worker has repeated for `HOLD_S` is forgotten.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, Final
 
@@ -69,12 +69,3 @@ def _note(call: ApiCall, subject: tuple[str, str, str], status: str, detail: str
             del known[next(iter(known))]
     elif status in ("created", "changed"):  # "unchanged" may come from workers with other code
         known.pop(subject, None)
-
-
-def unapplied(call: ApiCall) -> Iterator[Finding]:
-    """Yield the current findings that the caller may see."""
-    now_s = asyncio.get_running_loop().time()
-    for (kind, name, queue), (finding, is_own, until_s) in call.services.unapplied.items():
-        may_see = call.may_use_limit(name) if kind == "limit" else call.may_use(queue)
-        if until_s > now_s and may_see and (is_own or call.scope is None):
-            yield finding

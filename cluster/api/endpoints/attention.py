@@ -6,6 +6,7 @@ there, and costs no more than one page of each.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -18,7 +19,6 @@ from timeball.client.messages import ClusterView, Finding, FindingList, Severity
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.consistency import wait_until_fresh
-from timeball.cluster.api.declarations.unapplied import unapplied
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
@@ -99,7 +99,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
         *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
         *check_queues(queues, now_ms),
         *_check_limits(call),
-        *unapplied(call),
+        *_check_declarations(call),
         *check_schedules(schedules),
         *check_dead_letters(dead, handled),
         *check_notifications(await read(list_rules)),
@@ -121,6 +121,15 @@ def _check_limits(call: ApiCall) -> Iterator[Finding]:
         ):
             detail = f"Due jobs that wait for it: {count:,}. Start a worker of the app that has it."
             yield Finding("critical", f"Limit {name} is not declared", detail, "limits", name)
+
+
+def _check_declarations(call: ApiCall) -> Iterator[Finding]:
+    """Report the workers' declarations that are not in effect (see `declarations.unapplied`)."""
+    now_s = asyncio.get_running_loop().time()
+    for (kind, name, queue), (finding, is_own, until_s) in call.services.unapplied.items():
+        may_see = call.may_use_limit(name) if kind == "limit" else call.may_use(queue)
+        if until_s > now_s and may_see and (is_own or call.scope is None):
+            yield finding
 
 
 def _describe_override(names: tuple[str, ...], command: str) -> str:
