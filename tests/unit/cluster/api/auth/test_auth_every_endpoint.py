@@ -189,7 +189,7 @@ NOT_AUDITED = (
     "|claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(checkpoint|suspend|decline)Executions|(describe|remove)Worker|useStore"
     "|declareTasks"  # workers' own
-    "|previewTask|previewSchedule|previewBulk|checkSchedules|findUnusedValues"  # they change nothing
+    "|preview(Task|Schedule|Bulk)|checkSchedules|findUnusedValues"  # they change nothing
 )
 """Every other endpoint but a GET must be audited."""
 UNDONE_FIRST = {
