@@ -22,6 +22,7 @@ from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods
 from timeball.client.handlers.enqueue_log import Enqueues
+from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
@@ -320,6 +321,14 @@ class ExecutionContext(DurableMethods):
                 self.durable = self.durable or created
                 self.warnings = self.warnings or ()
         return self.durable
+
+    def limit_holder(self) -> RunLimits:
+        """Return what makes holds, which a batch function may make too (for the worker)."""
+        if BATCH_NOTE not in self.notes:
+            return self.start_durable().acquisitions
+        create = self._access().durable
+        assert create is not None
+        return create(self).acquisitions  # a hold stores nothing, so the run is not kept
 
     def enqueues(self) -> Enqueues:
         """Return `started_work`, which is created on first use (for the client)."""

@@ -367,7 +367,7 @@ class DurableMethods(RequestMethods, LimitCalls):
     @property
     def sync(self) -> BlockingCalls:
         """The durable calls for a plain function: ``run.sync.sleep("pause", timedelta(…))``."""
-        return BlockingCalls(self.start_durable())
+        return BlockingCalls(self)
 
     @property
     def suspending(self) -> bool:
@@ -394,9 +394,6 @@ class BlockingCalls(BlockingRequestCalls, BlockingLimitCalls):
     __slots__ = ()
 
     _durable: Durable
-
-    def __init__(self, durable: Durable) -> None:
-        self._durable = durable
 
     @overload
     def checkpoint(

@@ -81,6 +81,10 @@ class LimitCalls:
         """Return the durable state of the lease (for the worker)."""
         raise NotImplementedError
 
+    def limit_holder(self) -> RunLimits:
+        """Return what makes holds, which a batch function may make too (for the worker)."""
+        raise NotImplementedError
+
     def acquire(self, name: str, /, *limits: AnyLimit) -> Coroutine[Any, Any, Acquired]:
         """Take from all these limits for the step that follows. Suspend until they all allow it.
 
@@ -103,15 +107,21 @@ class LimitCalls:
         With `Limit.per` or `Limit.key` it holds that key, and otherwise every key. It never
         shortens an earlier hold, and a replay does not repeat it. This task goes on.
         """
-        return self.start_durable().acquisitions.hold(limit, until, False)
+        return self.limit_holder().hold(limit, until, False)
 
 
 class BlockingLimitCalls:
     """A base of `BlockingCalls`."""
 
-    __slots__ = ("_durable",)
+    __slots__ = ("_context",)
 
-    _durable: _HasLimits
+    def __init__(self, durable: LimitCalls) -> None:
+        """`durable` is the context. Its durable state starts with the first call that needs it."""
+        self._context = durable
+
+    @property
+    def _durable(self) -> _HasLimits:
+        return self._context.start_durable()
 
     def acquire(self, name: str, /, *limits: AnyLimit) -> SyncAcquired:
         """Like `ExecutionContext.acquire`."""
@@ -120,4 +130,4 @@ class BlockingLimitCalls:
 
     def hold_limit(self, limit: AnyLimit, until: timedelta | datetime, /) -> None:
         """Like `ExecutionContext.hold_limit`."""
-        run_sync(self._durable.acquisitions.hold(limit, until, True))
+        run_sync(self._context.limit_holder().hold(limit, until, True))

@@ -157,6 +157,8 @@ class BatchTask(Task[[T], R]):
             first = reduce(_field, path, items[0])
             if any(reduce(_field, path, item) != first for item in items):
                 raise MixedBatch(f"the items differ in {'.'.join(path)!r}")
+        for context, item in zip((call, *jobs), (items[0], *items), strict=True):
+            context.task_call = self._parameters, {self._argument: item}  # for `hold_limit`
         function: Callable[[], Any] = partial(self._of_list, items)
         if self.sensitive:  # the error of one job may quote the item of another
             mark_sensitive(call, self.sensitive, {self._argument: items})

@@ -156,7 +156,7 @@ INTERNAL = {
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
-    "durable start_durable set_packed_progress stop tell_progress worker_access",
+    "durable limit_holder start_durable set_packed_progress stop tell_progress worker_access",
     "InvalidRequest": "at",
     "MethodNotAllowed": "among",
     "EventsGone": "before",

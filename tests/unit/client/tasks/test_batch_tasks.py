@@ -318,6 +318,27 @@ async def test_job_with_two_busy_limits_runs_although_its_task_is_new(app):
         assert await job.state() == "succeeded"
 
 
+@pytest.mark.parametrize("count", [1, 2])
+async def test_batch_function_holds_the_key_of_its_jobs(app, count):
+    api = app.limit("api", max_concurrency=9)
+    per_index = api.per("documents.index")
+
+    @app.batch(size=2, limits=[per_index], retry=ONCE)
+    async def awaited(documents: list[Document]) -> None:
+        await current_execution().hold_limit(per_index, 60 * SECOND)
+
+    @app.batch(size=2, limits=[per_index], retry=ONCE)
+    def plain(documents: list[Document]) -> None:
+        current_execution().sync.hold_limit(per_index, 60 * SECOND)
+
+    async with VirtualCluster(tasks=app) as cluster:
+        for task, key in (awaited, "books"), (plain, "films"):
+            jobs = await task.aenqueue_many(each([Document(key, "")] * count))
+            assert await outcomes(jobs) == [None] * count
+            assert (await cluster.client().limit(api.key(key))).held_until_at
+        assert not (await cluster.client().limit(api)).held_until_at
+
+
 async def test_limits_count_jobs_and_still_give_whole_batches(app, calls):
     api = app.limit("api", rate_limit=RateLimit(executions=8, per=timedelta(minutes=1)))
 
