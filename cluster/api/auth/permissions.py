@@ -43,6 +43,8 @@ ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
 class Principal:
     """One API key that has been authenticated. It never holds the key's text."""
 
+    is_person = False
+
     def __init__(
         self,
         name: str,
@@ -51,7 +53,6 @@ class Principal:
         revalidate: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
-        self.is_person = False
         self.roles = frozenset(roles)
         self.scope = QueueScope(queues) if queues else None
         """None if the key may use every queue."""

@@ -174,3 +174,15 @@ def test_config_check_finds_mistakes_in_single_sign_on(tmp_path, old, new, keys,
     result = CliRunner().invoke(check, [str(path), "--node", "a"])
     assert message in result.output
     assert result.exit_code == (2 if old or keys else 0)
+
+
+@virtual
+async def test_action_of_a_person_is_audited_under_their_name(tmp_path):
+    nodes = await start(tmp_path)
+    await nodes.admin("POST", "/v1/queues/billing/pause")
+    await nodes.ask(PROVIDER.token("operator"), "POST", "/v1/queues/billing/resume")
+    entries = (await nodes.admin("GET", "/v1/audit"))["entries"]
+    assert [(one["actor"], one["actor_kind"], one["action"]) for one in entries] == [
+        ("operator@example.com", "person", "resumeQueue"),
+        ("root", "key", "pauseQueue"),
+    ]
