@@ -27,11 +27,11 @@ from timeball.cluster.wire.ids import encode_execution_id, job_id_in
 
 _SHOWN = frozenset(
     """
-    action burst children delay_ms drain error_type executions expires_after_ms expires_at
+    action burst children delay_ms drain dry_run error_type executions expires_after_ms expires_at
     expression filter force from from_checkpoint interval_ms job_id key limits max_bytes
-    max_concurrency max_concurrency_per_key max_pending missed name paused per_ms priority queue
-    queues rate_limit reason reset roles schedule start state tag task time_zone timeout_ms to
-    to_queue type until
+    max_concurrency max_concurrency_per_key max_pending missed name paused per_ms priority prune
+    queue queues rate_limit reason reset roles schedule start state tag task time_zone timeout_ms
+    to to_queue type until
     """.split()  # noqa: SIM905 — one word per line would take a page
 )
 _MAX_VALUE_BYTES = 4_096
@@ -121,7 +121,7 @@ def _describe(fields: dict[str, object], prefix: str = "") -> Iterator[str]:
             yield from _describe(value, f"{prefix}{name}.")
         elif name in _SHOWN and all(isinstance(one, str | int | float | None) for one in items):
             yield f"{prefix}{name}={json.dumps(value, ensure_ascii=False, separators=(',', ':'))}"
-        else:
+        elif value is not None:
             yield f"{prefix}{name}"
 
 

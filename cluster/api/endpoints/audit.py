@@ -18,7 +18,7 @@ from timeball.cluster.state.apply.audit import queues_of
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import Span
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.api_keys import LIMIT_GRANT
+from timeball.cluster.state.schema.api_keys import LIMIT_GRANT, in_scope
 from timeball.cluster.state.schema.audit import Affected, AuditEntry
 from timeball.cluster.state.schema.operations import Audited
 from timeball.cluster.wire.query import (
@@ -58,8 +58,6 @@ class _Filter:
     span: Span
     queue: str | None
     job: int | None
-    bulk_ids: frozenset[str]
-    """The bulk actions that the job's executions name as their reason."""
 
     def admits(self, entry: AuditEntry) -> bool:
         return (
@@ -67,13 +65,15 @@ class _Filter:
             and self.action in entry.action.lower()
             and self.target in (None, entry.target)
             and self.span.holds(entry.time_ms)
-            and (self.queue is None or any(self.queue in part.queues for part in entry.affected))
-            and (
-                self.job is None
-                or any(self.job in part.jobs for part in entry.affected)
-                or (entry.action == "startBulk" and entry.target in self.bulk_ids)
-            )
+            and (self.queue is None or _reaches(entry, self.queue))
+            and (self.job is None or any(self.job in part.jobs for part in entry.affected))
         )
+
+
+def _reaches(entry: AuditEntry, queue: str) -> bool:
+    """A bulk action whose filter names no queue reaches all of its caller's."""
+    is_bulk = entry.action == "startBulk"
+    return any((part.queues or is_bulk) and in_scope(part.queues)(queue) for part in entry.affected)
 
 
 @endpoints.get(
@@ -96,25 +96,31 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
         query.time_range("at"),
         query.queue(),
         query.job(),
-        _bulk_ids(call, query.job()),
     )
+    bulk_parts = _bulk_parts(call, wanted.job)
     found: list[messages.AuditEntry] = []
     job_ids, next_cursor = 0, None
     entries = services.state.audit.before(None if cursor is None else cursor[0], _MAX_SCANNED + 1)
-    for place, entry in enumerate(entries):
+    for place, stored in enumerate(entries):
         if len(found) == limit or place == _MAX_SCANNED or job_ids >= _MAX_JOB_IDS:
             next_cursor = encode_cursor("audit", (entries[place - 1].id,))
             break
+        entry = stored
+        if entry.action == "startBulk" and (part := bulk_parts.get(entry.target)):
+            entry = replace(entry, affected=(*entry.affected, part))
         if wanted.admits(entry) and (seen := _visible(call, entry)) and wanted.admits(seen):
             found.append(_render(seen))
             job_ids += len(found[-1].job_ids)
     return messages.AuditPage(found, next_cursor, services.applied_index)
 
 
-def _bulk_ids(call: ApiCall, job_id: int | None) -> frozenset[str]:
-    job = None if job_id is None else call.job(job_id)
-    reasons = [] if job is None else [one.reason for one in call.services.state.executions_of(job)]
-    return frozenset(one.removeprefix("bulk:") for one in reasons if one.startswith("bulk:"))
+def _bulk_parts(call: ApiCall, job_id: int | None) -> dict[str, Affected]:
+    """Return a job as a part of each bulk action that its executions name as their reason."""
+    if job_id is None or (job := call.job(job_id)) is None:
+        return {}
+    part = Affected(queues_of(job), (job.id,))
+    reasons = [one.reason for one in call.services.state.executions_of(job)]
+    return {one.removeprefix("bulk:"): part for one in reasons if one.startswith("bulk:")}
 
 
 def _visible(call: ApiCall, entry: AuditEntry) -> AuditEntry | None:

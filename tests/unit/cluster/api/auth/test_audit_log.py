@@ -138,6 +138,32 @@ async def test_job_has_the_audit_entry_of_the_bulk_action_that_cancelled_it():
     assert entry["detail"] == 'action="cancel" filter.queue="mail"'
 
 
+@pytest.mark.parametrize("scope", [[], ["m*"]])
+@virtual
+async def test_bulk_action_without_a_queue_is_found_by_the_queue_and_by_its_reader(scope):
+    nodes = await AuthNodes().start()
+    job, other = (await create(nodes))["job_id"], (await create(nodes, "more"))["job_id"]
+    ops = await nodes.create_key("ops", "operate", queues=scope)
+    body = {"action": "cancel", "filter": {"state": "scheduled", "q": None}}
+    bulk = (await nodes.ask(ops, "POST", "/v1/bulk", body)).body
+    await nodes.admin("GET", f"/v1/bulk/{bulk['bulk_id']}?wait_ms=1000")
+    (entry,) = await entries(nodes, "queue=mail")
+    assert entry["detail"] == 'action="cancel" filter.state="scheduled"'
+    assert await entries(nodes, "queue=billing") == ([] if scope else [entry])
+    reader = await nodes.create_key("reader", "read", queues=["mail"])
+    (seen,) = await entries(nodes, f"job={job}", reader)
+    assert (seen["actor"], seen["queues"], seen["detail"]) == ("ops", ["mail"], "")
+    assert await entries(nodes, f"job={other}", reader) == []
+
+
+@virtual
+async def test_audit_entry_of_a_declaration_says_whether_it_was_a_dry_run():
+    nodes = await AuthNodes().start()
+    declared = {"queue": "mail", "app": "shop", "limits": {"max_concurrency": 1}}
+    await nodes.admin("POST", "/v1/queues", {"queues": [declared], "dry_run": False})
+    assert [one["detail"] for one in await entries(nodes)] == ["queues dry_run=false"]
+
+
 @virtual
 async def test_sensitive_argument_is_revealed_only_with_an_audit_entry():
     nodes = await AuthNodes().start()
