@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import click
@@ -168,6 +169,7 @@ def declare(
     earlier version. This command does both. It also undoes edits and cancellations of jobs, but not
     pauses or an operator's limits. Changing a limit needs the role `admin`.
     """
+    task_counts: Counter[str] = Counter()
 
     async def send(client: Client) -> list[DeclarationResult]:
         with located_errors(periodic):
@@ -185,6 +187,7 @@ def declare(
         except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
             output.warn(f"tasks are left to their workers to declare: {error}")
             return []
+        task_counts.update(each.status for each in results)
         shown = (each for each in results if each.status in ("refused", "removed"))
         return [replace(each, name=f"task {each.name}") for each in shown]
 
@@ -201,14 +204,15 @@ def declare(
         for reason in periodic.skipped:
             output.warn(reason)
         results = cli._replace(connection=application.choose_cluster(cli.connection)).call(send)
-    cli.show(results, lambda _: _declared_table(results, dry_run))
+    cli.show(results, lambda _: _declared_table(results, task_counts, dry_run))
     if refused := [result.name for result in results if result.status == "refused"]:
         raise click.ClickException(f"not applied: {', '.join(refused)}")
 
 
-def _declared_table(results: list[DeclarationResult], dry_run: bool) -> str:
-    if not results:
-        return "no periodic tasks"
+def _declared_table(results: list[DeclarationResult], tasks: Counter[str], dry_run: bool) -> str:
     rows = [(r.name, r.status, r.job_id, r.description, r.detail) for r in results]
-    table = output.table(("name", "status", "job", "schedule", "note"), rows)
+    columns = ("name", "status", "job", "schedule", "note")
+    table = output.table(columns, rows) if rows else "no periodic tasks"
+    if tasks:
+        table += "\ntasks: " + ", ".join(f"{count} {status}" for status, count in tasks.items())
     return f"{table}\n\ndry run: nothing was changed" if dry_run else table

@@ -232,5 +232,6 @@ async def test_a_bad_schedule_is_reported_once_and_pruning_has_a_dry_run(project
         command = await project.run(f"schedule declare tasks {flags}")
         assert await command.exit_code() == 0, command.output
         assert re.search(rf"\.good +{status}", command.output)
+        assert flags or re.search(r"^tasks: \d+ \w+", command.output, re.MULTILINE)
         listed = project.client.schedules(queue=project.queue, consistency="strong")
         assert len([view async for view in listed]) == left
