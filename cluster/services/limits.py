@@ -27,7 +27,7 @@ _REASONS = {
     "rate_limit": "is at its rate limit",
     "earlier_jobs": "serves earlier jobs first",
 }
-_HIDDEN = LimitWait("", "", "", None, "It waits for a limit that this API key was not given")
+_HIDDEN = LimitWait("", "", "", None, "It waits for a limit that the caller was not given")
 
 
 def limit_view(services: Services, name: str, key: str | None, waiting: int | None) -> LimitView:

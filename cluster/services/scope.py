@@ -28,7 +28,7 @@ from timeball.cluster.wire.ids import decode_execution_id
 
 NO_JOB: Final = 0
 """No job has this id, because ids derive from log indexes, which start at 1."""
-FOREIGN_LIMIT: Final = "has a named limit that this API key was not given"
+FOREIGN_LIMIT: Final = "has a named limit that the caller was not given"
 
 
 class QueueScope:

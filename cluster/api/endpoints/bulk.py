@@ -54,7 +54,7 @@ _EXPLANATIONS: Final = {
     obstacles.EXPIRED: "They have expired.",
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
     obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
-    obstacles.FOREIGN_LIMIT: "They have a named limit that this API key was not given.",
+    obstacles.FOREIGN_LIMIT: "They have a named limit that the caller was not given.",
     obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
     obstacles.PAUSED: "They are paused. Resume them.",
     obstacles.SUSPENDED: (
