@@ -248,6 +248,16 @@ async def test_a_job_made_by_hand_keeps_its_options_but_is_masked(name):
         await nodes.admin("PATCH", f"/v1/jobs/{job_id}", {"payload": payload})
 
 
+@virtual
+async def test_a_job_made_by_hand_is_masked_in_another_queue_too():
+    nodes = await declared(charge_task())
+    job = {"queue": "other", "payload": {"task": "charge", "args": ARGS}}
+    job_id = (await nodes.admin("POST", "/v1/jobs", job))["job_id"]
+    listed = str(await nodes.admin("GET", "/v1/jobs"))
+    assert job_id in listed
+    assert CARD not in listed
+
+
 @pytest.mark.parametrize("change", [{"priority": 1}, {"queue": "moved"}])
 @virtual
 async def test_old_worker_does_not_undo_a_task_but_a_rollback_does(change):
