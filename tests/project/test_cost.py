@@ -17,5 +17,5 @@ def test_leader_cost_script_reports_a_cost_for_each_load() -> None:
     ]
     output = subprocess.run(program, capture_output=True, text=True, check=True).stdout
     found = re.findall(r"^(\w+): ([\d.]+) µs an execution", output, re.MULTILINE)
-    assert [load for load, _ in found] == ["batched", "steady", "single"]
+    assert [load for load, _ in found] == ["batched", "limited", "steady", "single"]
     assert all(float(cost) > 0 for _, cost in found)

@@ -83,6 +83,8 @@ NOT_LOG_TIMES = fields(
     KeyHolders="_by_key _borrowers",
     Parent="nominal_ms",
     QueueSettings="archive_keep_ms",
+    AuditRetention="keep_ms",
+    Batch="wait_ms",
 )
 """Times that a user gave or that follow from those, and durations that are 0 in all samples."""
 

@@ -153,6 +153,7 @@ def test_item_count_of_a_batch_operation_equals_its_number_of_items(
         ops.CancelJobs: "jobs",
         ops.Claim: "executions",
         ops.CreateJobs: "jobs",
+        ops.Release: "holds",
         ops.Replay: "executions",
     }.get(type(operation), operation.__struct_fields__[-1])
     items = getattr(operation, named)

@@ -111,7 +111,7 @@ async def missed(prefixes, state, exported=None):
 @pytest.fixture
 def states(monkeypatch):
     monkeypatch.setattr(store_endpoints, "PAUSE_FACTOR", 0)
-    return sample_states()[-5:]
+    return sample_states()[-6:]
 
 
 async def test_a_reference_in_any_field_of_the_state_is_found_at_every_offset(states, monkeypatch):

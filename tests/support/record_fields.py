@@ -18,11 +18,13 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration
-from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.definitions import Batch, Debounce, Options
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
 from timeball.cluster.state.schema.operations import (
+    Audited,
     CancelJobs,
     Claim,
     ConfigureLimit,
@@ -40,6 +42,7 @@ from timeball.cluster.state.schema.operations import (
     UseStores,
     WriteCheckpoints,
 )
+from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
 from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
 from timeball.cluster.state.schema.streams import Append, Items
 
@@ -184,7 +187,41 @@ def sample_states():
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
-    return [*machines, driver.machine, busy.machine, durable_state(), limited_state()]
+    note = AuditNote(AuditRetention(60_000, 9_000), True, "why", admins_only=True)
+    busy.apply(
+        Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)
+    )
+    busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
+    others = [durable_state(), limited_state(), requests_state()]
+    return [*machines, driver.machine, busy.machine, *others]
+
+
+def requests_state():
+    """Executions that have replied or await a reply, and dead ones with the rarer options."""
+    driver = DurableDriver()
+    for dies in (True, False):
+        run = driver.submit(options=Options(pin="shop"))
+        driver.apply(Claim("w", "", 60_000, [(run.job.id, run.nominal_ms)], ("version:shop@1",)))
+        for request in ("answered", "open"):
+            driver.send(run, request)
+            driver.receive(run, request)
+        driver.write(run, "reply", message="$replied/answered", value=b"\x01")
+        driver.receive(run, "close", CLOSE)
+        if dies:
+            driver.fail(run)
+    asker = driver.submit()
+    driver.receive(asker, "ask", AwaitedReply(run.job.id, run.nominal_ms, "open").message)
+    driver.suspend(asker, "ask")
+    driver.apply(DeclareLimit("api", "shop", Allowance(3), None))
+    for options in (
+        Options(task="t", batch=Batch(5, 10, "key")),
+        Options(debounce=Debounce(b"digest", 10, 50, "key", ("user",))),
+        Options(limits=(LimitUse("api", "key", 2),)),
+    ):
+        run = driver.submit(options=options)
+        driver.now_ms += 10
+        driver.fail(run)
+    return driver.machine
 
 
 def limited_state():

@@ -114,7 +114,7 @@ def has_sensitive_arguments(job: Job) -> bool:
     """Return whether masking changes the payload of a job or of one of its steps."""
     workflow = job.options.workflow
     steps = () if workflow is None else decode_steps(workflow.steps)
-    payloads = [job.payload, *(step.job.payload for step in steps)]
+    payloads = [job.payload, *[step.job.payload for step in steps]]
     return any(masked_call(payload) != payload for payload in payloads)
 
 
