@@ -46,6 +46,7 @@ _MAX_READS: Final = 3
 )
 async def continue_execution(call: ApiCall) -> messages.JobCreated:
     services = call.services
+    body: messages.ContinueRequest = call.body()
     services.require_level(feature_levels.CONTINUATIONS, "continuing an execution")
     write = Write(call, Continued)
 
@@ -53,7 +54,7 @@ async def continue_execution(call: ApiCall) -> messages.JobCreated:
         services.require_capacity()
         for _ in range(_MAX_READS):
             async with exclusive_letters(services):  # only one record can be staged
-                result = await _propose(call, write)
+                result = await _propose(call, body, write)
             if result.status is not ChangeStatus.OUTDATED:
                 return result
         raise Unavailable("the execution's children changed while it was being copied: try again")
@@ -66,9 +67,10 @@ async def continue_execution(call: ApiCall) -> messages.JobCreated:
     return messages.JobCreated("created", str(result.job), execution_id, warnings=warnings)
 
 
-async def _propose(call: ApiCall, write: Write[Continued]) -> Continued:
+async def _propose(
+    call: ApiCall, body: messages.ContinueRequest, write: Write[Continued]
+) -> Continued:
     services = call.services
-    body: messages.ContinueRequest = call.body()
     ended = await _find_original(call, body.from_checkpoint or "")
     job = ended.job
     call.require_limits_of(job)

@@ -37,8 +37,8 @@ _NO_OTHER_WORKER = "it cannot wait any longer for a worker with other code"
 async def decline_executions(call: ApiCall) -> messages.Reports:
     """After a `refusal` the lease continues, and the worker should fail the attempt."""
     services = call.services
-    services.require_level(feature_levels.DECLINES, "declining an execution")
     items: list[messages.Decline] = call.body().items
+    services.require_level(feature_levels.DECLINES, "declining an execution")
     proposed, refused = [], set()
     for place, item in enumerate(items):
         job, nominal_ms = call.identity(item.execution_id)

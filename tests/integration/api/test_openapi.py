@@ -300,6 +300,9 @@ class Fuzzed:
             if case.path == "/v1/store/uses":
                 for user in case.body["users"]:
                     user["queue"] = "stored"
+            if case.path == "/v1/tasks":
+                for task in case.body["tasks"]:
+                    task["queue"] = "declared"
             if case.path.startswith("/v1/cluster/"):
                 case.body |= self.addresses if "members" in case.path else {}
                 case.body |= {"name": self.node} if "name" in case.body else {}

@@ -57,6 +57,8 @@ class Replica:
 class Dispatch(Dispatcher):
     """The state that only a leader has."""
 
+    is_loading = False
+
     def __init__(self) -> None:
         pass
 
@@ -84,8 +86,8 @@ class Dispatch(Dispatcher):
     def queues_without_room(self) -> list[str]:
         return []
 
-    def usable_slots(self, queue):
-        return 0
+    def count_slots(self, queue, version=""):
+        return SimpleNamespace(running=lambda: 0, startable=lambda: 0, awaits=lambda _: False)
 
     def held_back_by(self, queue: str) -> list[str]:
         return ["paused"]

@@ -21,6 +21,7 @@ from timeball.cluster.wire.query import QueryString
 SCHEDULE_CHECK = (
     b'{"jobs": [{"name": "a", "job": {"schedule": {"type": "every", "interval_ms": 1000}}}]}'
 )
+BODIES = {"/v1/schedules/check": SCHEDULE_CHECK, "/v1/tasks/1/preview": b"{}"}
 
 
 class Node:
@@ -91,7 +92,7 @@ async def test_every_read_endpoint_waits_for_freshness_before_it_reads_state(
     node = Node()
     services = services_with(replica=node, settings=SimpleNamespace(queues=None))
     query = "consistency=strong&min_index=9"
-    body = SCHEDULE_CHECK if method == "POST" else b""
+    body = BODIES[path] if method == "POST" else b""
     request = Request(method=method, path=path, query=query, body=body, body_format="json")
     reading = asyncio.ensure_future(call_handler(services, request))
     await asyncio.sleep(0)
