@@ -112,6 +112,7 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.outbox import NamedChange
+from timeball.cluster.state.schema.requests import AwaitedReply
 from timeball.cluster.state.schema.settings import (
     Budget,
     ClusterSettings,
@@ -327,10 +328,6 @@ class Recorder:
             override = QueueChange(max_concurrency=rng.randint(-1, 3))
             changes.append(operations.DeclareQueue(name, "app", limits, queue.limits, paused))
             changes.append(operations.ConfigureQueue(name, -1, override, paused))
-            task = TaskDeclaration(
-                name, rng.choice("pq"), "app", rng.choice(["", "1", "2"]), b"\x80"
-            )
-            changes.append(operations.DeclareTask(task, rng.choice("pq"), rng.choice(["", "1"])))
             job = operations.NewJob("limited", b"", options=Options(limits=uses()))
             due = [one for _, bucket in self.machine.pending.upto(self.now_ms) for one in bucket]
             wanted = [(x.job.id, x.nominal_ms) for x in due if x.job.queue == "limited"][-12:]
@@ -361,6 +358,44 @@ class Recorder:
         chosen: list[AnyOperation] = [operations.UseStores(each) for each in uses]
         for operation in (*chosen, operations.ResetStores(), *reversed(chosen)):
             self.apply(self.entries[-1][0] + 1, [operation])
+
+    def record_declared_tasks(self, count: int) -> None:
+        """Append entries that declare, move and remove tasks, some based on outdated state."""
+        rng = self.rng
+        for _ in range(count):
+            name, former, queue = rng.choice("ab"), rng.choice("pq"), rng.choice("pq")
+            known = self.machine.declarations.tasks.named(name).get(former)
+            expected = known.fingerprint if known and rng.random() < 0.8 else ""
+            task = TaskDeclaration(name, queue, "app", rng.choice(["", *"123"]), b"\x80", ("é",))
+            self.apply(self.entries[-1][0] + 1, [operations.DeclareTask(task, former, expected)])
+
+    def record_requests(self) -> None:
+        """Append entries in which a job waits for a reply, and gets each kind of outcome."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        for outcome in ("$replied/r", "$rejected/r", "restart", "end"):
+            append(CreateJobs("", [NewJob("requests", b"\xc0")] * 2))
+            runs = self.machine.list_executions(queue="requests", limit=2).items
+            append(Claim("w0", "", 60_000, [(x.job.id, x.nominal_ms) for x in runs]))
+            asker, asked = [(x.job.id, x.nominal_ms, x.token) for x in runs]
+            receive = partial(durable.CheckpointWrite, kind=durable.CheckpointKind.RECEIVE)
+            wait = receive(*asker, "ask", message=AwaitedReply(*asked[:2], "r").message)
+            append(
+                operations.SendMessage(*asked[:2], "m", "r", b"\x01"),
+                operations.WriteCheckpoints([wait, receive(*asked, "next", message="m")]),
+                operations.Suspend([durable.Suspension(*asker, waiting_for=("ask",))]),
+            )
+            assert self.machine._store.durable.awaiting
+            if outcome == "end":
+                append(Succeed([Success(*asked)]))
+            elif outcome == "restart":
+                append(operations.Suspend([durable.Suspension(*asked, restart=b"\x01")]))
+            else:
+                reply = durable.CheckpointWrite(*asked, "reply", value=b"\x02", message=outcome)
+                append(operations.WriteCheckpoints([reply]))
+            assert not self.machine._store.durable.awaiting
 
     def record_deploys(self, count: int) -> None:
         """Append entries in which pinned jobs are claimed by versions, declined and moved."""
@@ -1016,6 +1051,8 @@ def main() -> None:
     recorder.record_deploys(40)
     recorder.record_awaited_jobs(60)
     recorder.record_batches(20)
+    recorder.record_declared_tasks(30)
+    recorder.record_requests()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)
