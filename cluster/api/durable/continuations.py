@@ -97,7 +97,10 @@ def _pin_of(ended: Execution, version: str | None) -> Pin | None:
         return Pin(ended.version) if ended.version else None
     if not app:
         raise conflict_at("version", f"job {ended.job.id} is not pinned: leave out the version")
-    return Pin(f"{app}@{version.removeprefix(f'{app}@')}")
+    name = f"{app}@{version.removeprefix(f'{app}@')}"
+    if not messages.is_version(name):  # no worker could have it
+        raise InvalidRequest.at("version", f"expected a version, or {messages.VERSION_RULE}")
+    return Pin(name)
 
 
 async def _find_original(call: ApiCall, from_checkpoint: str) -> Execution:
@@ -105,6 +108,8 @@ async def _find_original(call: ApiCall, from_checkpoint: str) -> Execution:
     ended = await require_execution(call, text)
     if ended.job.options.workflow is not None:
         raise Conflict(f"execution {text} runs a workflow: retry that workflow")
+    if ended.is_paused:
+        raise Conflict(f"execution {text} is paused: resume it, or cancel it")
     if ended.state not in TERMINAL:
         state = execution_state(ended)
         raise Conflict(f"execution {text} has not ended ({state}): wait for it, or cancel it")

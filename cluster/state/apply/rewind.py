@@ -23,6 +23,7 @@ from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewin
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
+from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import RewindLogTime
 from timeball.cluster.state.store import Store
 
@@ -65,14 +66,15 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
             store.pending.add(due_ms, execution)
             store.touched.append(execution)
         execution.due_ms = due_ms
-    options = job.options
+    options, next_ms = job.options, max(execution.due_ms, now_ms)
+    if delay_ms >= 0 and execution.suspended and not execution.token:
+        next_ms = now_ms + delay_ms  # it has no due time while it waits for its predecessor
     if delay_ms >= 0 and options.expires_after_ms:  # it counts from the nominal time, which stays
-        by_ms = max(execution.due_ms, now_ms) + options.expires_after_ms
+        by_ms = min(next_ms + options.expires_after_ms, MAX_TIME_MS)
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
     began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
-    first_ms = now_ms if execution.token else max(execution.due_ms, now_ms)
-    start_deadline(store, execution, min(began_ms, first_ms))
+    start_deadline(store, execution, min(began_ms, now_ms if execution.token else next_ms))
 
 
 def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:

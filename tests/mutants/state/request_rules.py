@@ -50,6 +50,22 @@ RULES = (
         SUCCESSOR,
     ),
     Mutant(
+        "successor-waits-for-the-wrong-time",
+        "After a repair of the time, a successor does not wait for its nominal time.",
+        f"{APPLY}/durable/replies.py::_resume",
+        "delay_ms != AT_INSTANT",
+        "False",
+        ["test_successor_that_was_created_while_time_was_ahead_counts_from_the_repair"],
+    ),
+    Mutant(
+        "time-repair-stores-an-invalid-expiry",
+        "A repair of the time leaves a state whose snapshot loads.",
+        f"{APPLY}/rewind.py::_rewind_execution",
+        "min(next_ms + options.expires_after_ms, MAX_TIME_MS)",
+        "next_ms + options.expires_after_ms",
+        ["test_repair_of_the_time_leaves_a_valid_expiry_on_runs_that_wait_without_an_end"],
+    ),
+    Mutant(
         "rescheduling-starts-a-successor",
         "A new time for a successor does not end its wait.",
         f"{APPLY}/job_updates.py::_change_one_shot",

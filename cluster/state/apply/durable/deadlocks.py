@@ -17,6 +17,7 @@ from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
+from timeball.cluster.state.schema.requests import awaited_by
 from timeball.cluster.state.store import Store
 
 _MAX_STEPS: Final = 20_000
@@ -76,6 +77,8 @@ class _Search:
         for name in names:
             if (job_id := table.children.get(name)) is not None:
                 other = endings.child_of(self._store, job_id)
+            elif not execution.token and (earlier := awaited_by(table.checkpoints[name].message)):
+                other = endings.child_of(self._store, earlier.job)  # which had its key
             else:
                 other = waiters.awaited_by(self._store, table.checkpoints[name])
                 self.has_seen_waiter |= other is not None

@@ -10,7 +10,7 @@ from typing import Final
 
 from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import AT_INSTANT, Execution
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     Checkpoint,
@@ -49,7 +49,10 @@ def _resume(store: Store, waiter: Execution) -> None:
             table.drop({name})
             table.has_suspended = False  # it has not started, so it may still expire
             store.recharge(waiter)
-            _set_due(store, waiter, max(waiter.due_ms, waiter.nominal_ms))
+            first_ms, delay_ms = waiter.nominal_ms, waiter.job.delay_ms
+            if delay_ms != AT_INSTANT:  # `repair-time` leaves a nominal time where it is
+                first_ms = min(first_ms, store.log_time_ms + max(delay_ms, 0))
+            _set_due(store, waiter, max(waiter.due_ms, first_ms))
 
 
 def start_after(store: Store, successor: Execution, predecessor: Execution) -> None:

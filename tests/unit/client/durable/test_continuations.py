@@ -6,7 +6,16 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import App, Conflict, NonRetryable, TaskFailed, Worker, current_execution, task
+from timeball.client import (
+    App,
+    Conflict,
+    InvalidRequest,
+    NonRetryable,
+    TaskFailed,
+    Worker,
+    current_execution,
+    task,
+)
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 HOUR = timedelta(hours=1)
@@ -178,6 +187,10 @@ async def test_an_unfinished_run_and_an_unknown_checkpoint_are_refused():
     async with ordered() as (_, job):
         with pytest.raises(Conflict, match="has not ended"):
             await job.continue_from()
+        await job.pause()
+        with pytest.raises(Conflict, match="is paused: resume it, or cancel it"):
+            await job.continue_from()
+        await job.resume()
         await job.result()
         with pytest.raises(Conflict, match="has no checkpoint 'pay'"):
             await job.continue_from("pay")
@@ -205,6 +218,8 @@ async def test_a_continuation_stays_on_its_version_unless_another_is_named():
         async with Worker(client, tasks=old.app):
             await (job := await old.submit(client)).result()
         async with Worker(client, tasks=new.app):
+            with pytest.raises(InvalidRequest, match="APP@VERSION"):
+                await job.continue_from(version="release 2")
             staying = await job.continue_from()
             assert await (await job.continue_from(version="2")).result() == ["1", "2"]
             assert await staying.state() == "scheduled"

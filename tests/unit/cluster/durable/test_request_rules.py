@@ -120,6 +120,46 @@ def test_jobs_of_a_key_do_not_overlap_after_a_waiting_one_is_cancelled(driver, c
     driver.check()
 
 
+def test_successor_that_was_created_while_time_was_ahead_counts_from_the_repair(driver):
+    first, present_ms = closed(driver), driver.machine.log_time_ms
+    driver.now_ms += 10**10
+    second = recipient(driver, "second", options=Options(deadline_ms=5_000))
+    driver.apply(op.RewindLogTime(present_ms))
+    driver.now_ms = present_ms
+    assert driver.machine.deadlines.times[second] == present_ms + 5_000
+    driver.complete(first)
+    assert driver.can_claim(second)
+
+
+def test_repair_of_the_time_leaves_a_valid_expiry_on_runs_that_wait_without_an_end(driver):
+    closed(driver)
+    present_ms, options = driver.machine.log_time_ms, Options(expires_after_ms=60_000)
+    driver.now_ms += 10**10
+    successor, run = recipient(driver, "second", options=options), driver.submit(options=options)
+    driver.receive(run, "wait")
+    driver.suspend(run, "wait")
+    driver.apply(op.RewindLogTime(present_ms))
+    driver.reload()
+    assert successor.job.options.expires_ms == present_ms + 60_000
+
+
+def test_successor_that_has_expired_while_it_waited_does_not_start(driver):
+    first = closed(driver)
+    second = recipient(driver, "second", options=Options(expires_after_ms=1_000))
+    driver.now_ms += 60_000
+    driver.complete(first)
+    driver.check()
+    assert not driver.can_claim(second)
+
+
+def test_job_that_waits_for_its_own_successor_gets_an_error(driver):
+    first = closed(driver)
+    awaited = durable.Awaited(*identity(recipient(driver, "second")), (JOB.queue,))
+    driver.write(first, "wait", durable.CheckpointKind.CALL, awaited=awaited)
+    driver.suspend(first, "wait")
+    assert first.table.checkpoints["wait"].error.error_type == durable.DEADLOCK
+
+
 def test_successor_does_not_start_before_its_own_delay(driver):
     first = closed(driver)
     second = recipient(driver, "second", delay_ms=60_000)
