@@ -14,7 +14,9 @@ from timeball.client.messages.options import MAX_TAG
 VERSION_TAG = "version:"
 """A worker offers this prefix followed by `APP@VERSION` as a tag."""
 _MAX_NAME = MAX_TAG - len(VERSION_TAG)
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*@[A-Za-z0-9][A-Za-z0-9_.+-]*")
+_NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]*@[A-Za-z0-9][A-Za-z0-9_.+-]*\Z"
+VersionName = Annotated[str, Meta(extra_json_schema={"pattern": _NAME, "maxLength": _MAX_NAME})]
+"""`APP@VERSION`, such as `shop@1.4`."""
 VERSION_RULE = (
     f"APP@VERSION, such as shop@1.4, of at most {_MAX_NAME} letters, digits, '_', '.', '+' or '-'"
 )
@@ -22,7 +24,7 @@ VERSION_RULE = (
 
 def is_version(name: str) -> bool:
     """Return whether a name follows `VERSION_RULE`."""
-    return len(name) <= _MAX_NAME and _NAME.fullmatch(name) is not None
+    return len(name) <= _MAX_NAME and re.match(_NAME, name) is not None
 
 
 class Decline(Request, frozen=True):
@@ -86,8 +88,8 @@ class VersionRequest(Request, frozen=True):
 class RunsMove(Request, frozen=True, kw_only=True):
     """Pins runs to the version `to`: all of `version`, or one execution with its children."""
 
-    to: str
-    version: str | None = None
+    to: VersionName
+    version: VersionName | None = None
     execution_id: str | None = None
 
 

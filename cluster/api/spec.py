@@ -56,7 +56,7 @@ PATHS = {
         Parameter("queue", messages.QueueName, "The queue name.", "path"),
         Parameter("task", messages.TaskName, "The name of a task.", "path"),
         Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
-        Parameter("version", str, "`APP@VERSION`, such as `shop@1.4`."),
+        Parameter("version", messages.VersionName, "`APP@VERSION`, such as `shop@1.4`.", "path"),
         Parameter("name", messages.JobName, "The name of the resource.", "path"),
     )
 }

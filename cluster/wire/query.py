@@ -256,3 +256,10 @@ def decode_cursor(text: str | None, kind: str, length: int) -> PagePosition | No
 def invalid_cursor() -> InvalidRequest:
     """Return the error for a cursor that the list did not issue."""
     return InvalidRequest.at("cursor", "invalid cursor: pass the `cursor` of the previous page")
+
+
+def checked_version(name: str, field: str = "version") -> str:
+    """Return a name of the form `APP@VERSION`, or raise InvalidRequest."""
+    if not messages.is_version(name):
+        raise InvalidRequest.at(field, f"expected {messages.VERSION_RULE}")
+    return name

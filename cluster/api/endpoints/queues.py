@@ -28,7 +28,14 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import ACTIVE, DRAINING, PAUSED, QueueChange, RateLimit
-from timeball.cluster.wire.query import CURSOR, LIMIT, count_fitting, text_filter
+from timeball.cluster.wire.query import (
+    CURSOR,
+    LIMIT,
+    Parameter,
+    checked_version,
+    count_fitting,
+    text_filter,
+)
 
 endpoints = Endpoints("queues")
 
@@ -36,7 +43,7 @@ _TOO_MANY = (
     "the limit of queues with custom settings is reached: reset some of them to the defaults"
     " with an empty PUT"
 )
-_VERSION = text_filter("version", 1, 255, "Count the due jobs for this version, such as shop@1.4.")
+_VERSION = Parameter("version", messages.VersionName, "Count the due jobs for this `APP@VERSION`.")
 _WORKER = text_filter("worker", 1, 255, "Also return `is_empty` for the worker with this name.")
 _NO_RATE = RateLimit(0, 0, 0)
 """In a change, removes the rate limit."""
@@ -106,7 +113,8 @@ async def get_queue(call: ApiCall) -> HandlerResult:
 async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     """Without a leader it fails, because 0 would stop the workers."""
     dispatcher, name = call.services.dispatcher, _parse_name(call)
-    version, worker = call.query.text(_VERSION) or "", call.query.text(_WORKER)
+    version, worker = call.query.get(_VERSION.name), call.query.text(_WORKER)
+    version = "" if version is None else checked_version(version)
     while dispatcher.is_loading:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     count = dispatcher.count_slots(name, version)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import chain
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import ApiCall
 from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
@@ -17,6 +17,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.wire.query import checked_version
 
 endpoints = Endpoints("workers")
 
@@ -79,7 +80,7 @@ async def list_versions(call: ApiCall) -> messages.VersionList:
     permission=permissions.ADMIN,
     body=messages.RunsMove,
     replies={200: Reply(messages.RunsMoved, "They are moved. A repeat moves what is left.")},
-    problems=(Conflict,),
+    problems=(Conflict, NotFound),
 )
 async def move_runs(call: ApiCall) -> messages.RunsMoved:
     """A running execution changes its version when it is leased again."""
@@ -89,8 +90,8 @@ async def move_runs(call: ApiCall) -> messages.RunsMoved:
     call.services.require_level(feature_levels.PINNED_RUNS, "moving runs")
     await call.services.confirm_current()
     root = None if body.execution_id is None else _pinned_run(call, body.execution_id)
-    source = _checked(body.version or "", "version") if root is None else root.version
-    target = _checked(body.to, "to")
+    source = checked_version(body.version or "") if root is None else root.version
+    target = checked_version(body.to, "to")
     if source.partition("@")[0] != target.partition("@")[0]:
         raise InvalidRequest.at("to", f"must be a version of the same app as {source}")
     moved = 0
@@ -156,7 +157,7 @@ def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
     )
     async def change_state(call: ApiCall) -> messages.VersionState:
         call.body()  # it has no fields; this rejects any that are sent
-        name = _checked(call.request.parameters["version"], "version")
+        name = checked_version(call.request.parameters["version"])
         call.services.require_level(feature_levels.PINNED_RUNS, "draining a version")
         write = Write(call, ChangeStatus)
         write.context = "".join(_warnings(call, name))  # so that a repeat gets the same
@@ -167,12 +168,6 @@ def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
 
 _declare_state_change("drain", True, "Give a version's workers only the runs that are pinned to it")
 _declare_state_change("resume", False, "Give a version's workers any job again")
-
-
-def _checked(name: str, field: str) -> str:
-    if not messages.is_version(name):
-        raise InvalidRequest.at(field, f"expected {messages.VERSION_RULE}")
-    return name
 
 
 def _warnings(call: ApiCall, version: str) -> list[str]:

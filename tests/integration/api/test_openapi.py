@@ -50,6 +50,7 @@ HELD, DEAD = 8, 2
 FORMER = "former"
 LATER = {"type": "after", "delay_ms": 10**9}
 RULE = {"condition": {"kind": "cluster_near_limit"}, "job": {}}
+LIMIT = {"max_concurrency": 1}
 DAILY = {"expression": "@daily"}
 CONDITIONS = ("Idempotency-Key", "Timeball-Request-Id", "If-Match", "If-None-Match")
 UNGUESSABLE = (
@@ -63,8 +64,8 @@ INSTANTS = {
     **dict.fromkeys(
         ("until", "died_before", "due_before", "created_before"), "2026-01-03T00:00:00Z"
     ),
-    "finished_after": "2026-01-01T00:00:00Z",
-    **dict.fromkeys(("before", "finished_before"), "2026-01-03T00:00:00Z"),
+    **dict.fromkeys(("finished_after", "at_after"), "2026-01-01T00:00:00Z"),
+    **dict.fromkeys(("before", "finished_before", "at_before"), "2026-01-03T00:00:00Z"),
 }
 OWN_RULES = (
     "ui_url",
@@ -76,13 +77,14 @@ OWN_RULES = (
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
-    *("raft", "http"),
+    *("raft", "http", "at_after", "at_before"),
     *("execution_id", "value", r"limits\.state"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
 FRACTION = r"expected .*an integer.*, got (-?\d+[.e][\d.e+-]+|a number)"
 """To JSON Schema 5.0 is an integer; numbers here are strict."""
+BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version of the same app")
 BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
 SCHEMA = schemathesis.openapi.from_dict(
@@ -224,7 +226,11 @@ class Fuzzed:
         self._post(f"/v1/workflows/{workflow}/cancel", None)  # so that it can be retried
         action = self._post("/v1/bulk", {"action": "empty", "filter": {"queue": "unused"}})
         self._post("/v1/notification-rules/aim", RULE, "PUT")
+        self._post("/v1/limits/aim", LIMIT, "PATCH")
+        task = {"name": "aim", "queue": "aim", "fingerprint": "1", "definition": {}}
+        self._post("/v1/tasks", {"tasks": [task]})
         self.paths = {
+            "task": ["aim"],
             "bulk_id": [action["bulk_id"]],
             "workflow_id": [workflow],
             "job_id": [once["job_id"], named["job_id"], held[-1]["job_id"]],
@@ -303,6 +309,12 @@ class Fuzzed:
             if case.path == "/v1/tasks":
                 for task in case.body["tasks"]:
                     task["queue"] = "declared"
+            if case.path.startswith("/v1/tasks/"):
+                case.body, case.path_parameters["task"] = {}, "aim"
+            if case.path == "/v1/versions/move":
+                case.body = {"version": "aim@1", "to": "aim@2"}
+            if case.path.endswith("/hold"):
+                case.body = {"delay_ms": 1}
             if case.path.startswith("/v1/cluster/"):
                 case.body |= self.addresses if "members" in case.path else {}
                 case.body |= {"name": self.node} if "name" in case.body else {}
@@ -348,6 +360,8 @@ class Fuzzed:
             case.path_parameters["name"] = self.paths["name"][case.path.startswith("/v1/cluster")]
             if case.path.startswith("/v1/notification-rules"):  # an earlier case may delete it
                 self._post("/v1/notification-rules/aim", RULE, "PUT")
+            if case.path.startswith("/v1/limits"):
+                self._post("/v1/limits/aim", LIMIT, "PATCH")
 
 
 def _mended(part: Any) -> Any:
@@ -441,6 +455,8 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
             if re.fullmatch(FRACTION, error.detail) or error.detail == BESIDE_STEPS:
                 continue
             if error.detail.endswith("is declared twice") or error.detail == NO_EXPIRY:
+                continue
+            if error.detail.startswith(BETWEEN_FIELDS):
                 continue
             exchange = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (

@@ -10,7 +10,7 @@ import pytest
 from support.auth_nodes import AuthNodes
 from support.deployment.files import manifests
 from support.raft_harness import virtual
-from timeball.client import After, App, NewJob, RateLimit, Worker, current_execution
+from timeball.client import After, App, InvalidRequest, NewJob, RateLimit, Worker, current_execution
 from timeball.client.messages import LimitUse
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.process import HostedWorker
@@ -122,6 +122,8 @@ async def test_pinned_run_counts_only_for_its_version(api):
         await asyncio.sleep(1)
     await asyncio.sleep(120)
     assert [await slots(api, version=x) for x in (None, "shop@1", "shop@2")] == [0, 1, 0]
+    with pytest.raises(InvalidRequest, match="version: expected APP@VERSION"):
+        await slots(api, version="1")  # 0 would stop the version's workers
 
 
 async def test_until_empty_waits_for_follow_ups_and_rate_limits_but_not_for_foreign_jobs(api):
