@@ -71,12 +71,16 @@ class DeclaredQueue(Request, frozen=True):
 
 
 class DeclaredLimit(Request, frozen=True):
-    """The allowance that an app's code gives each key of a named limit."""
+    """The allowance that an app's code gives each key of a named limit.
+
+    The keys of a `sensitive` limit are SHA-256 digests.
+    """
 
     name: QueueName
     app: QueueName
     max_concurrency: Concurrency | None = None
     rate_limit: RateLimit | None = None
+    sensitive: bool = False
 
 
 class QueueDeclarations(Request, frozen=True):

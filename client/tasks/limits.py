@@ -49,7 +49,7 @@ class LimitMethods:
         limit = Limit(name, sensitive=sensitive)
         if max_concurrency is None and rate_limit is None:
             raise ValueError(f"limit {name!r} needs max_concurrency, rate_limit or both")
-        given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit))
+        given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit, sensitive))
         limit.declaration = validated(given, f"limit {name!r}")
         origin = sys._getframe(1).f_globals.get("__spec__")
         old, old_origin = self._limits.get(name, (limit, None))

@@ -135,7 +135,7 @@ async def _declare_limit(
         return DeclarationResult(subject, "refused", detail="this API key was not given it")
     state, holds = services.state, services.declaration_holds
     rate = None if declared.rate_limit is None else stored_rate(declared.rate_limit, state.level)
-    allowance = Allowance(declared.max_concurrency or 0, rate)
+    allowance = Allowance(declared.max_concurrency or 0, rate, declared.sensitive)
     known = state.limits.definitions.get(name) or LimitDefinition(name)
     detail = _overridden(overridden_settings(known.override))
     if allowance == known.declared:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
@@ -32,7 +33,7 @@ from timeball.cluster.api.parsing.job_changes import (
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
-from timeball.cluster.api.parsing.limits import KEPT_LIMITS
+from timeball.cluster.api.parsing.limits import parse_uses
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
@@ -43,6 +44,7 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
 )
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
+from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, task_after_update, with_declared_mark
 from timeball.cluster.api.spec import (
     IF_MATCH_HEADER,
@@ -60,7 +62,6 @@ from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.children import unfinished_children
 from timeball.cluster.history.lookups import find_job, with_archived
 from timeball.cluster.http.messages import Request
-from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.timetables import is_planned
 from timeball.cluster.state.schema import feature_levels, operations
@@ -165,7 +166,7 @@ def _parse_name(request: Request) -> str:
     problems=(Conflict, PreconditionFailed),
 )
 async def update_job(call: ApiCall) -> HandlerResult:
-    services, request = call.services, call.request
+    request = call.request
     body: messages.JobUpdate = call.body()
     reject_conditions(request, IF_NONE_MATCH)
     condition = parse_if_match(request)
@@ -175,23 +176,35 @@ async def update_job(call: ApiCall) -> HandlerResult:
         job = await call.find_job()
         call.require_limits_of(job)
         check_update(body, job)
-        change = _parse_change(body, job, services)
+        change, warnings = _parse_change(call, body, job)
+        write.context = "\n".join(warnings)
         version = 0 if condition is None else condition.version_of(job)
         if version is None:
             raise version_mismatch(request, job.version)
         return await write.propose(operations.UpdateJob(job.id, version, change))
 
-    return _render_change(call, await write.run(attempt), body)
+    changed = await write.run(attempt)
+    return _render_change(call, changed, body, more_warnings=write.context.splitlines())
 
 
-def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> operations.Change:
+def _parse_change(
+    call: ApiCall, body: messages.JobUpdate, job: Job
+) -> tuple[operations.Change, list[str]]:
+    """Return the change, and warnings for the caller."""
+    services = call.services
     given: dict[str, object] = {}
+    warnings: list[str] = []
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
         payload = with_references(job.payload, decode_value(body.payload, "payload"))
         payload = with_declared_mark(services.state, job.queue, called_task(payload), payload)
         given["payload"] = pack_at_level(services.state.level, payload, "payload")
         given["task"] = task_after_update(services.state, job, payload)
+        limits, batch_key, warnings = keys_after_edit(services.state, job, payload)
+        if limits:
+            given["limits"] = parse_uses(call, limits, "limits")
+        if job.options.batch is not None:
+            given["batch"] = msgspec.structs.replace(job.options.batch, key=batch_key)
     if body.retry is not msgspec.UNSET:
         given["retry"] = parse_retry_policy(body.retry, "") or DEFAULT_POLICY
     if body.priority is not msgspec.UNSET:
@@ -209,7 +222,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     if body.deadline_ms is not msgspec.UNSET:
         services.require_level(feature_levels.DEADLINES, "a deadline")
     given.update(parse_changed_options(body, job, plan))
-    return operations.Change(**given)  # type: ignore[arg-type]
+    return operations.Change(**given), warnings  # type: ignore[arg-type]
 
 
 @endpoints.delete(
@@ -394,7 +407,12 @@ async def _set_paused(call: ApiCall, paused: bool, reason: str) -> messages.Paus
 
 
 def _render_change(
-    call: ApiCall, changed: Changed, body: messages.Request, *, named: bool = False
+    call: ApiCall,
+    changed: Changed,
+    body: messages.Request,
+    *,
+    named: bool = False,
+    more_warnings: Sequence[str] = (),
 ) -> HandlerResult:
     """Render the result of a change, or raise the error that it stands for."""
     status = CHANGE_STATUSES.get(changed.status)
@@ -403,10 +421,7 @@ def _render_change(
         queue = body.queue if isinstance(body, messages.JobPut) else ""
         raise change_error(changed, call.request, job, queue)
     fires = [] if job is None else render_fires(job, call.services.now_ms())
-    warnings = warnings_for(body)
-    has_payload = isinstance(body, messages.JobUpdate) and body.payload is not msgspec.UNSET
-    if has_payload and job is not None and job.options.limits:
-        warnings.append(KEPT_LIMITS)
+    warnings = [*warnings_for(body), *more_warnings]
     message = messages.JobChanged(status, str(changed.job), changed.version, fires, warnings)
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":

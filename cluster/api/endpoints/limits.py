@@ -65,7 +65,9 @@ async def list_limits(call: ApiCall) -> LimitList:
 )
 async def get_limit(call: ApiCall) -> LimitView:
     key = call.query.text(_KEY)
-    return _view(call.services, await _find(call), key)
+    name = await _find(call)
+    _refuse_plain_key(call, name, key)
+    return _view(call.services, name, key)
 
 
 @endpoints.get(
@@ -119,6 +121,7 @@ async def _busiest(services: Services, name: str, waiting: dict[str, int], count
 async def update_limit(call: ApiCall) -> LimitView:
     body: messages.LimitUpdate = call.body()
     name, rate = _name_to_change(call), None
+    _refuse_plain_key(call, name, body.key)
     if body.rate_limit is None:
         rate = RateLimit(0, 0, 0)
     elif body.rate_limit is not UNSET:
@@ -152,6 +155,7 @@ async def hold_limit(call: ApiCall) -> LimitView:
     """A repeat only extends the hold by its own delay, so it needs no receipt."""
     body: messages.LimitHold = call.body()
     name = _name_to_change(call)
+    _refuse_plain_key(call, name, body.key)
     if (body.until is None) is (body.delay_ms is None):
         raise InvalidRequest.at("until", "give either this or `delay_ms`")
     until_ms = 0 if body.until is None else parse_timestamp(body.until, "until")
@@ -187,6 +191,22 @@ def _name_to_change(call: ApiCall) -> str:
     name = _parse_name(call)
     call.services.require_level(feature_levels.NAMED_LIMITS, "a named limit")
     return name
+
+
+def _refuse_plain_key(call: ApiCall, name: str, key: str | None) -> None:
+    """Hashing it here would put the secret into the audit log."""
+    limits = call.services.state.limits
+    known = limits.definitions.get(name)
+    if not (key and known and known.declared and known.declared.sensitive):
+        return
+    # Jobs from before the limit became sensitive still have plain keys.
+    is_used = limits.override(name, key) or limits.state(name, key) or limits.leased(name, key)
+    if not (is_used or re.fullmatch("[0-9a-f]{64}", key)):
+        raise InvalidRequest.at(
+            "key",
+            f"limit {name!r} is sensitive, so pass the key's SHA-256 digest, which"
+            " `printf %s KEY | sha256sum` prints; in Python, pass the limit in place of its name",
+        )
 
 
 async def _find(call: ApiCall) -> str:

@@ -34,9 +34,9 @@ from timeball.cluster.api.errors import (
 )
 from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
-from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.parsing.limits import KEPT_LIMITS
+from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
+from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
@@ -246,12 +246,13 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     await services.time_slice.wait_for_turn()
     payload = edited_payload(job, job.payload, body)
     await services.time_slice.wait_for_turn()
-    copy = copy_of(call, job, payload)
+    copy, warnings = copy_of(call, job, payload), None
+    if body.args or body.remove or body.payload is not msgspec.UNSET:
+        limits, key, warnings = keys_after_edit(services.state, job, payload)
+        copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
     parser = JobParser(call, request_id, checksummed=True)
     parsed = parser.build(copy, "")
-    if copy.limits and (body.args or body.remove or body.payload is not msgspec.UNSET):
-        parsed = ParsedJob(parsed.job, parsed.weight, False, None, [KEPT_LIMITS])
-    pending = PendingCreate(call, request_id, parsed, parser.checksum)
+    pending = PendingCreate(call, request_id, parsed, parser.checksum, warnings)
     await all_results([pending.promise])
     return pending.finish()
 

@@ -12,11 +12,6 @@ from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.named_limits import MAX_COST, LimitKey, LimitUse, Uses
 
-KEPT_LIMITS = (
-    "the keys and costs of the job's limits do not follow its new arguments: if they depend on"
-    " those, cancel the job and enqueue the task again"
-)
-
 
 def parse_uses(
     call: ScopedCall, uses: Sequence[messages.LimitUse], field: str, *, must_fit: bool = True

@@ -1,11 +1,15 @@
-"""Turns a call of a declared task into the job that the task's own `enqueue` would send."""
+"""Turns a call of a declared task into the job that the task's own `enqueue` would send.
+
+It also derives the keys of a job again when its arguments are edited.
+"""
 
 from __future__ import annotations
 
 import functools
+from contextlib import suppress
 from datetime import datetime, time
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -17,6 +21,9 @@ from timeball.client.limits import Limit
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
 from timeball.client.sensitive import Masker
 from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 
 if TYPE_CHECKING:
@@ -24,6 +31,10 @@ if TYPE_CHECKING:
 
 _MAX_ERRORS = 10
 _NOT_OPTIONS = ("args", "queue", "headers", "limits")
+_KEPT = (
+    "the cluster cannot derive {} from the new arguments, so nothing of that has changed: if it"
+    " depends on them, cancel the job and enqueue the task again"
+)
 _decode = msgspec.msgpack.Decoder(TaskDefinition).decode
 
 
@@ -67,21 +78,13 @@ def job_of_call(
         raise _uncallable(task, f"its schema is invalid: {_summary(error)}") from None
     if definition.refusal:
         raise _uncallable(task, definition.refusal)
-    args = _checked_arguments(body.args, validator)
-    defaults = {}
-    for name, schema in definition.schema.get("properties", {}).items():
-        if isinstance(schema, dict) and "default" in schema:
-            defaults[name] = schema["default"]
-        if isinstance(args.get(name), str) and _is_uuid(schema):
-            args[name] = args[name].lower()  # so that limits and debouncing see equal values
+    args, defaults = _with_defaults(definition, _checked_arguments(body.args, validator))
     options = definition.options
     for path in options.debounce.paths if options.debounce else ():
         if (name := path.partition(".")[0]) in defaults:
             args.setdefault(name, defaults[name])
     if options.batch is not None and definition.batch_per:
-        values = [_value_at(args, path) for path in definition.batch_per]
-        batch = replace(options.batch, key=messages.batch_key(values, bool(task.sensitive)))
-        options = replace(options, batch=batch)
+        options = replace(options, batch=replace(options.batch, key=_batch_key(definition, args)))
     try:
         headers = checked_headers(body.headers, task.name)
     except (TypeError, ValueError) as error:
@@ -104,6 +107,78 @@ def job_of_call(
     return job, [skipped] if definition.has_hooks else []
 
 
+class EditedKeys(NamedTuple):
+    """The limits and the batch key of a job with other arguments, and warnings for the caller."""
+
+    limits: tuple[LimitUse, ...]
+    batch_key: str
+    warnings: list[str]
+
+
+def keys_after_edit(state: StateMachine, job: Job, payload: Any) -> EditedKeys:
+    """Derive the limits and the batch key of a job from a new payload.
+
+    Only what the declared task derives from the old arguments follows the new ones. The rest may
+    be the choice of the job's caller, or come from a function, so it is kept with a warning.
+    """
+    uses = tuple(LimitUse(use.limit, use.key, use.cost) for use in job.options.limits)
+    key = "" if job.options.batch is None else job.options.batch.key
+    if (
+        not (uses or job.options.batch)
+        or (former := msgspec.msgpack.decode(job.payload)) == payload
+    ):
+        return EditedKeys(uses, key, [])
+    definition, old, new = _declared_edit(state, job.queue, former, payload)
+    derived: dict[LimitUse, LimitUse] = {}
+    for limit in definition.limits:
+        with suppress(InvalidRequest):
+            only = replace(definition, limits=(limit,))
+            derived[_uses(only, (), old)[0]] = _uses(only, (), new)[0]
+    kept = [f"the key and cost of limit {use.name!r}" for use in uses if use not in derived]
+    keys: dict[str, str] = {}
+    if definition.batch_per:
+        with suppress(InvalidRequest):
+            keys[_batch_key(definition, old)] = _batch_key(definition, new)
+    if key and key not in keys:
+        kept.append("the key of the job's batch")
+    warnings = [_KEPT.format(" or ".join(dict.fromkeys(kept)))] if kept else []
+    return EditedKeys(tuple(derived.get(use, use) for use in uses), keys.get(key, key), warnings)
+
+
+def _declared_edit(
+    state: StateMachine, queue: str, former: Any, payload: Any
+) -> tuple[TaskDefinition, dict[str, Any], dict[str, Any]]:
+    """Return the task that both payloads call, and their arguments. All are empty if none is."""
+    name = called_task(payload)
+    tasks = state.declarations.tasks.named(name) if name == called_task(former) else {}
+    if queue in tasks:
+        old, new = former.get("args", {}), payload.get("args", {})
+        with suppress(ValueError):  # its schema is invalid
+            definition = _compiled(tasks[queue].definition)[0]
+            if isinstance(old, dict) and isinstance(new, dict):
+                old, defaults = _with_defaults(definition, old)
+                return definition, defaults | old, defaults | _with_defaults(definition, new)[0]
+    return TaskDefinition(), {}, {}
+
+
+def _with_defaults(
+    definition: TaskDefinition, given: dict[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a call's arguments as Python would send them, and the published defaults."""
+    args, defaults = dict(given), {}
+    for name, schema in definition.schema.get("properties", {}).items():
+        if isinstance(schema, dict) and "default" in schema:
+            defaults[name] = schema["default"]
+        if isinstance(args.get(name), str) and _is_uuid(schema):
+            args[name] = args[name].lower()  # so that limits and debouncing see equal values
+    return args, defaults
+
+
+def _batch_key(definition: TaskDefinition, args: dict[str, Any]) -> str:
+    values = [_value_at(args, path) for path in definition.batch_per]
+    return messages.batch_key(values, bool(definition.sensitive))
+
+
 def _checked_arguments(given: Any, validator: Validator) -> dict[str, Any]:
     """An argument in the object store is checked only by the worker."""
     args = {} if given is None else given
@@ -119,7 +194,7 @@ def _checked_arguments(given: Any, validator: Validator) -> dict[str, Any]:
     if found := list(islice(errors, _MAX_ERRORS)):
         detail = "; ".join(f"{one.field}: {one.detail}" for one in found)
         raise InvalidRequest(detail, errors=found)
-    return dict(args)
+    return args
 
 
 def _value_at(value: Any, path: str) -> Any:

@@ -164,6 +164,8 @@ def _changed_options(before: Options, change: Change) -> Options:
         requires=before.requires if change.requires is None else change.requires,
         task=before.task if change.task is None else change.task,
         tags=before.tags if change.tags is None else change.tags,
+        limits=before.limits if change.limits is None else change.limits,
+        batch=before.batch if change.batch is None else change.batch,
         expires_ms=before.expires_ms if change.expires_ms < 0 else change.expires_ms,
         deadline_ms=before.deadline_ms if change.deadline_ms < 0 else change.deadline_ms,
         expires_after_ms=(

@@ -18,6 +18,7 @@ from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import string_bytes
+from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.named_limits import (
     Allowance,
     KeyRecord,
@@ -211,7 +212,7 @@ class NamedLimits:
         if cost + more_cost <= (rule.max_cost if meter is None else meter.capacity(now_ms)):
             return None
         at_ms = None if meter is None else meter.available_at_ms(cost + more_cost)
-        return Obstacle(limit, key, RATE_LIMIT, at_ms or 0)
+        return Obstacle(limit, key, RATE_LIMIT, min(at_ms or 0, MAX_TIME_MS))
 
     def is_bucket(self, use: LimitUse) -> bool:
         """Return whether a key's rate has a burst. A bucket cannot count a start ahead of time."""

@@ -41,6 +41,8 @@ class Allowance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     max_concurrency: int = 0
     rate_limit: RateLimit | None = None
+    sensitive: bool = False
+    """Only in a declaration: its code sends each key as a digest."""
 
     @property
     def max_cost(self) -> int:

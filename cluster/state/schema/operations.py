@@ -25,10 +25,10 @@ from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.audit import AuditNote
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
+from timeball.cluster.state.schema.definitions import Batch, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
-from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
-from timeball.cluster.state.schema.named_limits import Allowance
+from timeball.cluster.state.schema.named_limits import Allowance, Uses
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.state.schema.settings import (
@@ -395,7 +395,9 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     task: str | None = None
     """Level 4. Ignored if `options` is set."""
     deadline_ms: int = -1
-    """Level 14. Ignored likewise."""
+    """Level 14, like the two below. All are ignored likewise."""
+    limits: Uses | None = None
+    batch: Batch | None = None
 
 
 class UpdateJob(AdminOperation, frozen=True, tag=17):
@@ -409,7 +411,11 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     change: Change
 
     def required_level(self) -> int:
-        """Return the level that a deadline, a new task or the replacement of options needs."""
+        """Return the level that the changed options need."""
+        if self.change.limits is not None:
+            return feature_levels.NAMED_LIMITS
+        if self.change.batch is not None:
+            return feature_levels.BATCH_JOBS
         if self.change.deadline_ms >= 0:
             return feature_levels.DEADLINES
         if self.change.task is not None:

@@ -81,6 +81,14 @@ RULES = (
         ["test_second_app_cannot_change_a_limit_that_the_first_holds"],
     ),
     Mutant(
+        "limit-key-outlives-edit",
+        "The limits of an edited job follow its new arguments.",
+        "cluster/api/parsing/task_calls.py::keys_after_edit",
+        "derived.get(use, use)",
+        "use",
+        ["test_edited_and_rerun_jobs_wait_for_their_new_customer"],
+    ),
+    Mutant(
         "limit-key-shows-secret",
         "A key that contains a sensitive argument is not sent in clear.",
         "client/tasks/limits.py::limits_of_call",

@@ -289,6 +289,46 @@ async def test_a_place_is_given_back_when_the_task_goes_on_after_an_error(shop):
     assert await shop.run((phone,)) == [0]
 
 
+@pytest.mark.parametrize("then", ["retry", "snooze", "sleep", "step"])
+@pytest.mark.parametrize("times_out", [False, True])
+async def test_a_failed_block_has_no_place_during_a_long_wait(shop, then, times_out):
+    @shop.app.task
+    async def fail() -> None:
+        run = current_execution()
+        if shop.made:
+            return
+        with suppress(ZeroDivisionError, BlockTimeout):
+            async with run.timeout("t", 5 * SECOND), await run.acquire("line", shop.lines):
+                await run.checkpoint("talk", asyncio.sleep, 60 if times_out else 1)
+                raise ZeroDivisionError
+        if then in ("retry", "snooze"):
+            raise (RetryLater if then == "retry" else Snooze)(HOUR)
+        await (run.sleep("z", HOUR) if then == "sleep" else run.checkpoint("z", asyncio.sleep, 600))
+
+    @shop.app.task
+    async def follow() -> None:
+        await asyncio.sleep(0.5)
+        async with await current_execution().acquire("line", shop.lines):
+            shop.note()
+
+    await shop.run((fail,), (follow,))
+    assert shop.made == [("call", 0)]
+
+
+async def test_a_wait_beyond_the_year_9999_can_be_shown(shop):
+    daily = shop.app.limit("daily", rate_limit=RateLimit(executions=1, per=24 * HOUR, burst=1))
+
+    @shop.app.task
+    async def spend() -> None:
+        await (await current_execution().acquire("quota", daily)).settle(daily.cost(10**9))
+
+    async with shop.serving():
+        await (await spend.submit(shop.client)).result()
+        job = await shop.client.create(queue="q", limits=[daily])
+        (wait,) = (await shop.client.execution(job.execution_id)).waiting_for_limits
+        assert wait.until_at.startswith("9999")
+
+
 @pytest.mark.parametrize("how", ["timeout", "first", "asyncio"])
 async def test_a_wait_that_is_given_up_takes_nothing(shop, how):
     @shop.app.task

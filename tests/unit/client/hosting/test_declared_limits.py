@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -190,7 +191,7 @@ async def test_limits_travel_through_schedules_workflows_children_and_reruns(clu
     await parent.aenqueue()
     original = await app.sync.aenqueue("rerun")
     await run_briefly(api, app)
-    assert "do not follow" in (await api.rerun(original.job_id, {"cost": 2})).warnings[0]
+    await api.rerun(original.job_id, {"cost": 2})
     keys = sorted([use.key async for job in api.jobs() for use in job.limits])
     assert keys == [
         *("batch", "child", "declared", "follow-up", "periodic", "plain step", "put"),
@@ -198,6 +199,72 @@ async def test_limits_travel_through_schedules_workflows_children_and_reruns(clu
     ]
     (step,) = (await api.job_by_name("run")).steps.values()
     assert step["limits"] == [{"name": "tenant", "key": "run"}]
+
+
+async def test_edited_and_rerun_jobs_wait_for_their_new_customer(cluster):
+    api, app = cluster.api, release(100)
+    done = await app.sync.aenqueue("acme")
+    await run_briefly(api, app)
+    await api.pause_limit("tenant", key="paused")
+    edited = await app.sync.aenqueue("acme")
+    payload = {"task": "sync", "args": {"customer": "paused", "cost": 3}}
+    assert (await api.update_job(edited.job_id, payload=payload)).warnings == []
+    rerun = await api.rerun(done.job_id, {"customer": "paused", "cost": 3})
+    assert rerun.warnings == []
+    await run_briefly(api, app)
+    assert app.ran == ["acme"]
+    for job in edited, rerun:
+        assert (await api.job(job.job_id)).limits == (LimitUse("tenant", "paused", 3),)
+    with pytest.raises(InvalidRequest, match="can never fit"):
+        await api.update_job(edited.job_id, payload={"task": "sync", "args": {"cost": 101}})
+    await api.update_job(edited.job_id, payload={"task": "sync", "args": {}})
+    await run_briefly(api, app)
+    assert app.ran == ["acme", "own"]
+
+
+async def test_edit_keeps_computed_and_chosen_keys_with_a_warning(cluster):
+    api, app = cluster.api, release(100)
+
+    @app.task(name="fetch", limits=[app.tenant.per(lambda customer: customer.upper())])
+    async def fetch(customer: str) -> None: ...
+
+    await run_briefly(api, app)
+    chosen = app.sync.with_options(limits=[app.tenant.key("A")])
+    for task, name in (fetch, "fetch"), (chosen, "sync"):
+        job = await task.aenqueue("a")
+        changed = await api.update_job(
+            job.job_id, payload={"task": name, "args": {"customer": "b"}}
+        )
+        assert "cannot derive the key and cost of limit 'tenant'" in changed.warnings[0]
+        assert (await api.job(job.job_id)).limits == (LimitUse("tenant", "A"),)
+
+
+async def test_edited_and_rerun_jobs_join_the_batch_of_their_new_item(cluster):
+    api, app, calls = cluster.api, App("search"), []
+
+    @app.batch(name="add", size=5, wait=timedelta(seconds=0.1), per="index")
+    async def add(items: list[dict[str, str]]) -> None:
+        calls.append([item["index"] for item in items])
+
+    done = await add.aenqueue({"index": "books"})
+    await run_briefly(api, app)
+    edited, _ = [await add.aenqueue({"index": "books"}) for _ in range(2)]
+    args = {"items": {"index": "films"}}
+    await api.update_job(edited.job_id, payload={"task": "add", "args": args})
+    await api.rerun(done.job_id, args)
+    await run_briefly(api, app)
+    assert sorted(calls) == [["books"], ["books"], ["films", "films"]]
+
+
+async def test_plain_key_of_a_sensitive_limit_is_refused(cluster):
+    api, app = cluster.api, release()
+    partner = app.limit("partner", max_concurrency=1, sensitive=True)
+    await declare(api, app)
+    digest = (await api.pause_limit(partner.key("secret"))).key
+    for call in api.resume_limit, api.pause_limit, api.limit, partial(api.hold_limit, until=HOUR):
+        with pytest.raises(InvalidRequest, match="SHA-256 digest"):
+            await call("partner", key="secret")
+    assert not (await api.resume_limit("partner", key=digest)).paused
 
 
 def test_inline_fixtures_enforce_limits_and_move_the_clock_past_them():
