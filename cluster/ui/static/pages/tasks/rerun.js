@@ -61,7 +61,7 @@ export async function rerunDialog({
     /** @type {Api.JobCreated} */
     const created = await send("POST", path`v1/jobs/${id}/rerun`, changes(shown, edited));
     navigate(href("executions", created.execution_id));
-    return "Submitted a new job.";
+    return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
   }
   return formDialog(
     { title: `Run ${task || "this job"} again`, confirm: "Submit job", submit },
