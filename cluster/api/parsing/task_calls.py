@@ -189,7 +189,7 @@ def _checked_arguments(given: Any, validator: Validator) -> dict[str, Any]:
     errors = (
         messages.FieldError(".".join(map(str, ("args", *error.instance_path))), _summary(error))
         for error in validator.iter_errors(plain)
-        if not (error.instance_path and is_reference(args[error.instance_path[0]]))
+        if not (error.instance_path and is_reference(args.get(str(error.instance_path[0]))))
     )
     if found := list(islice(errors, _MAX_ERRORS)):
         detail = "; ".join(f"{one.field}: {one.detail}" for one in found)

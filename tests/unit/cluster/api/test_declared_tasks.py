@@ -219,6 +219,16 @@ async def test_an_invalid_schema_refuses_calls(schema):
 
 
 @virtual
+async def test_a_wrong_argument_whose_name_is_a_number_is_refused():
+    nodes = await AuthNodes().start()
+    definition = {"schema": {"additionalProperties": {"type": "integer"}}}
+    task = {"name": "charge", "queue": "q", "fingerprint": "1", "definition": definition}
+    await nodes.admin("POST", "/v1/tasks", {"tasks": [task]})
+    reply = await nodes.ask(ADMIN, "POST", "/v1/tasks/charge/jobs", {"args": {"7": "x"}})
+    assert reply.body["errors"][0]["field"] == "args.7"
+
+
+@virtual
 async def test_a_retry_across_a_deploy_returns_the_first_job():
     nodes = await declared(charge_task())
     request = (ADMIN, "POST", "/v1/tasks/charge/jobs")
