@@ -14,7 +14,7 @@ import functools
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, inspect
@@ -58,6 +58,18 @@ _SIMPLE: dict[type[inspect.Type], str] = {
 }
 _RECORDS = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
 _NOT_UTF16 = "it has a UTF-16 byte order mark but is not UTF-16 text; save the file as UTF-8"
+
+M = TypeVar("M", bound=msgspec.Struct)
+
+
+def validated(message: M, subject: str) -> M:
+    """Check a message as a node would. Raises ValueError, naming `subject`."""
+    document = msgspec.to_builtins(message, enc_hook=repr)
+    try:
+        return msgspec.convert(document, type(message))
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, type(message), document)
+        raise ValueError(f"{subject}: {field.removeprefix('limits.')}: {detail}") from None
 
 
 def explain(error: msgspec.ValidationError, kind: Any, document: Any = UNSET) -> tuple[str, str]:

@@ -22,9 +22,9 @@ from timeball.client.messages import (
     TaskLimit,
     clip,
 )
+from timeball.client.messages.validation import validated
 from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
-from timeball.client.tasks.queues import validated
 from timeball.client.tasks.schemas import schema_of
 from timeball.client.times import normalized
 from timeball.client.transport.flow import encode_request

@@ -9,9 +9,9 @@ from typing import Any
 from timeball.client.api.queues import expect_limit
 from timeball.client.limits import Limit, as_limits, resolve_limits
 from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit
+from timeball.client.messages.validation import validated
 from timeball.client.sensitive import Masker
 from timeball.client.tasks.arguments import Parameters
-from timeball.client.tasks.queues import is_reload, validated
 from timeball.client.times import normalized
 
 _HIDE_KEYS = "declare the limit with sensitive=True, so that only digests of its keys are sent"
@@ -58,6 +58,11 @@ class LimitMethods:
         self._limits[name] = limit, origin
         expect_limit(name)
         return limit
+
+
+def is_reload(spec: object, earlier: object) -> bool:
+    """Return whether two `__spec__`s belong to different imports of one module."""
+    return spec is not earlier and getattr(spec, "name", None) == getattr(earlier, "name", None)
 
 
 def check_limits(limits: object, parameters: Parameters, task: str) -> None:

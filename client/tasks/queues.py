@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -19,13 +19,12 @@ from timeball.client.messages import (
     QueueSettings,
     RateLimit,
 )
-from timeball.client.messages.validation import explain
+from timeball.client.messages.validation import validated
+from timeball.client.tasks.limits import is_reload
 from timeball.client.times import duration_ms, normalized
 
 if TYPE_CHECKING:
     from timeball.client.tasks.definition import Task
-
-M = TypeVar("M", bound=msgspec.Struct)
 
 
 class QueueMethods:
@@ -87,21 +86,6 @@ class QueueMethods:
         self._queues[name] = new, origin
         if max_concurrency_per_key:
             expect_key_limit(name)
-
-
-def is_reload(spec: object, earlier: object) -> bool:
-    """Return whether two `__spec__`s belong to different imports of one module."""
-    return spec is not earlier and getattr(spec, "name", None) == getattr(earlier, "name", None)
-
-
-def validated(message: M, subject: str) -> M:
-    """Check a message as a node would. Raises ValueError, naming `subject`."""
-    document = msgspec.to_builtins(message, enc_hook=repr)
-    try:
-        return msgspec.convert(document, type(message))
-    except msgspec.ValidationError as error:
-        field, detail = explain(error, type(message), document)
-        raise ValueError(f"{subject}: {field.removeprefix('limits.')}: {detail}") from None
 
 
 def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Any]:
