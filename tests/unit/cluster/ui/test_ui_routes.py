@@ -94,6 +94,9 @@ async def test_api_key_can_read_its_own_roles_and_queues():
         "roles": ["read", "work"],
         "queues": ["billing-*", "mail"],
         "limits": [],
+        "is_person": False,
+        "grants": [],
+        "sign_out_url": None,
     }
 
 
