@@ -192,11 +192,11 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         served = tasks_in(tasks)
+        for queue, route in TaskRoute.by_queue(served).items():
+            self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         unpinned = [x.name for x in served if x.options.get("pin") and x.app and not x.app.version]
         if unpinned:
             log.warning("task %r is pinned, but its app has no version to pin it to", unpinned[0])
-        for queue, route in TaskRoute.by_queue(served).items():
-            self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         middleware = [*self._options.middleware, *handler_middleware(served)]
         self._options = self._options._replace(middleware=middleware)
         self._declarer.tasks += served
