@@ -189,8 +189,9 @@ async def test_an_idle_worker_writes_nothing_to_the_log(cluster):
     before = state.applied_index
     async with Worker(client, tasks=[old], name="first"):
         await cluster.advance(minutes=2)
-    # Only the first worker of a queue is recorded, for the warning about unserved queues.
-    assert (state.applied_index, list(state.served)) == (before + 1, ["default"])
+    # Only the first worker records that its queue is served, and declares its task.
+    assert (state.applied_index, list(state.served)) == (before + 2, ["default"])
+    assert [one.name for one in state.declarations.tasks] == [old.name]
 
     before = state.applied_index
     async with Worker(client, tasks=[old], name="w"):
