@@ -2,12 +2,12 @@
 
 from datetime import timedelta
 
-from support.tasks import limited
+from support.tasks import acquiring
 from timeball.client import Client, RateLimit, Worker, task
 
 
 async def test_a_plain_task_waits_for_its_own_hold_and_pays_once(shared_cluster):
-    tasks = {"a": task(limited.ask, queue="limited-steps"), "b": limited.ask_in_a_process}
+    tasks = {"a": task(acquiring.ask, queue="limited-steps"), "b": acquiring.ask_in_a_process}
     async with Client(shared_cluster.urls) as client:
         rate = RateLimit(executions=100, per=timedelta(hours=1))
         await client.set_limit("step-quota", rate_limit=rate)

@@ -1,28 +1,66 @@
-"""Tasks with limited steps that a handler's process can import."""
+"""Tasks with `retry_on` or a soft timeout, which a process can import."""
 
 import time
-from datetime import timedelta
+from time import sleep
 
-from timeball.client import Limit, current_execution, task
+from support.tasks.errors import CardDeclined, Declined
+from timeball.client import RetryLater, SoftTimeout, task
 
-QUOTA = Limit("step-quota").per("customer")
-
-
-def ask(customer: str) -> list[float]:
-    """Return the times of two calls, between which it holds its key."""
-    run = current_execution()
-    with run.sync.acquire("first", QUOTA.cost(50)) as quota:
-        first = run.sync.checkpoint("one", _now)
-        quota.settle(QUOTA.cost(7))
-    run.sync.hold_limit(QUOTA, timedelta(milliseconds=400))
-    run.sync.acquire("second", QUOTA)
-    return [first, run.sync.checkpoint("two", _now)]
+CONNECTIONS = {}
+ERRORS = {
+    "listed": CardDeclined,
+    "other": lambda: KeyError("user"),
+    "later": lambda: RetryLater(10),
+    "listed group": lambda: ExceptionGroup("all", [CardDeclined(), Declined()]),
+    "mixed group": lambda: ExceptionGroup("some", [CardDeclined(), KeyError()]),
+}
 
 
-def _now() -> float:
-    return time.time()
+@task(retry_on=Declined)
+async def raise_in_loop(error: str):
+    raise ERRORS[error]()
 
 
-@task(queue="limited-steps", run_in="process")
-def ask_in_a_process(customer: str) -> list[float]:
-    return ask(customer)
+@task(retry_on=[OSError, Declined])
+def raise_in_thread(error: str):
+    raise ERRORS[error]()
+
+
+@task(retry_on=(Declined,), run_in="process")
+def raise_in_process(error: str):
+    raise ERRORS[error]()
+
+
+@task(soft_timeout_ms=20, timeout_ms=3_600_000, run_in="process")
+def sleep_in_process():
+    try:
+        time.sleep(600)
+    except SoftTimeout as error:
+        return str(error)
+
+
+def pause(woken: list[str]) -> None:
+    began_s = time.monotonic()
+    try:
+        sleep(60)
+    finally:
+        woken.append("interrupted" if time.monotonic() - began_s < 60 else "slept")
+
+
+@task(soft_timeout_ms=1_000, timeout_ms=3_600_000, run_in="process")
+def query_in_process(database: str) -> str:
+    with CONNECTIONS[database] as connection:
+        try:
+            connection.execute("SELECT pg_sleep(600)")
+        except SoftTimeout:
+            return connection.execute("SELECT 'cleaned up'").fetchone()[0]
+    return "finished"
+
+
+@query_in_process.before_run
+def connect(run) -> None:
+    """Connect before the limit starts to count."""
+    import psycopg
+
+    database = run.arguments["database"]
+    CONNECTIONS[database] = psycopg.connect(database, autocommit=True)
