@@ -291,7 +291,7 @@ _CHANGES = {
     "bulk actions": "start_bulk stop_bulk",
     "queues": "put_queue update_queue clear_queue_limits declare_queues pause_queue drain_queue"
     " resume_queue",
-    "limits": "set_limit clear_limit pause_limit resume_limit delete_limit",
+    "limits": "set_limit clear_limit pause_limit resume_limit hold_limit delete_limit",
     "workers": "remove_worker quiet_worker terminate_worker resume_worker",
     "versions": "drain_version resume_version move_runs",
     "notifications": "put_notification_rule delete_notification_rule send_test_notification",

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
@@ -22,6 +23,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from timeball.client.api.create_middleware import LOGGED
 from timeball.client.durable.calls import DurableCall, Fields, digest_of
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.interruptions import CANCELLED
@@ -32,6 +34,7 @@ from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Durable
 from timeball.client.handlers.limit_methods import Acquired, SyncAcquired
 from timeball.client.limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.messages import Checkpoint, LimitUse
+from timeball.client.running import calling_execution
 from timeball.client.tasks.limits import limits_of_call
 
 _LATEST: ContextVar[DurableCall | None] = ContextVar("timeball_acquired", default=None)
@@ -166,12 +169,17 @@ class Acquisitions:
         context = self._context
         hold = partial(context.sync_client.hold_limit, name, until, key=key)
         target = context.worker_access and context.worker_access.target
-        if blocking:
-            hold()
-        elif target is None:  # in a process
-            await asyncio.to_thread(hold)
-        else:
-            await context.client.hold_limit(name, until, key=key)
+        outer = LOGGED.set(calling_execution())  # not logged: a retry's 429 must hold again
+        try:
+            if blocking:
+                hold()
+            elif target is None:  # in a process
+                await asyncio.to_thread(hold)
+            else:
+                await context.client.hold_limit(name, until, key=key)
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                LOGGED.reset(outer)
 
     def _is_replaying(self) -> bool:
         """Whether an earlier run has come past this place, and so has held the limit."""

@@ -21,6 +21,7 @@ import msgspec
 from timeball.client.api.create_middleware import REPLAYABLE, Send
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
+from timeball.client.limits import name_and_key
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
 from timeball.client.running import calling_execution
 from timeball.client.transport.flow import encode_request
@@ -240,6 +241,9 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
                 job = _fields_of(args[0] if args else kwargs.get("job"))
                 args = [job.get("queue"), job.get("idempotency_key"), *args[1:]]
                 kwargs = {k: v for k, v in kwargs.items() if k not in ("job", "aliases")}
+            if method.endswith("_limit") and (limit := args[0] if args else kwargs.get("limit")):
+                args = [*name_and_key(limit, kwargs.get("key", msgspec.UNSET)), *args[1:]]
+                kwargs = {k: v for k, v in kwargs.items() if k not in ("limit", "key")}
             given = {
                 k: v for k, v in kwargs.items() if k != "request_id" and v is not msgspec.UNSET
             }

@@ -493,6 +493,20 @@ async def test_a_replay_does_not_hold_again_but_a_new_429_does(shop):
     assert [minute for _, minute in shop.made] == [120, 130, 140]
 
 
+@pytest.mark.parametrize("key", [None, "any"])
+async def test_a_replay_does_not_repeat_a_hold_of_the_client(shop, key):
+    @shop.app.task
+    async def ask() -> None:
+        run = current_execution()
+        await run.client.hold_limit(shop.calls.key(key) if key else shop.calls, HOUR)
+        await run.sleep("later", 2 * HOUR)
+        await run.acquire("quota", shop.calls.key("any"))
+        shop.note()
+
+    await shop.run((ask,))
+    assert [minute for _, minute in shop.made] == [120]
+
+
 @pytest.mark.parametrize("is_async", [True, False])
 def test_an_inline_cluster_makes_a_task_wait(shop, is_async):
     per_customer = shop.tokens.per("customer")

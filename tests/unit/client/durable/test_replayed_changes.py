@@ -130,11 +130,10 @@ async def test_a_replay_gets_the_answers_of_its_changes_and_makes_none():
 
 
 READS = """backup bulk_action bulk_actions check_schedules close cluster dead_groups execution
-explain_job findings identity job job_by_name load members names node_statuses notification_rules
-preview_bulk preview_schedule queue replacement search_page statistics wait wait_for_bulk
-wait_for_reply
-wait_for_workflow worker workflow"""
-OF_WORKERS = """cancellations claim complete describe_worker fail heartbeat release
+explain_job findings identity job job_by_name limit load members names node_statuses
+notification_rules preview_bulk preview_schedule queue queue_slots replacement search_page
+statistics versions wait wait_for_bulk wait_for_reply wait_for_workflow worker workflow"""
+OF_WORKERS = """cancellations claim complete decline describe_worker fail heartbeat release
 release_outbox_rows send_outbox_rows start suspend withdraw_claims write_checkpoints"""
 
 

@@ -216,7 +216,7 @@ def test_a_reader_is_told_of_a_recorded_job_a_wrong_name_and_a_bad_position(capl
 
     with RecordingCluster(tasks=app) as cluster:
         job = greet.enqueue()
-        with pytest.raises(AssertionError, match=r"a stream of a job .* run_until_idle"):
+        with pytest.raises(AssertionError, match=r"or stream of a job .* run_until_idle"):
             list(job.stream("out"))
         cluster.run_until_idle()
         reader = job.stream("out", after=None)
