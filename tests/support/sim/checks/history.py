@@ -21,6 +21,8 @@ from support.sim.limits import DEFAULTS, Limits
 from timeball.client import messages
 from timeball.cluster.api.views.executions import execution_view
 from timeball.cluster.api.views.jobs import job_view
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
@@ -36,13 +38,9 @@ _RECORD_BYTES = 1_000
 """More than retention frees with a record, beyond the sizes that the record gives."""
 
 
-class _UnlimitedKey:
-    """The caller of a view, who may see every queue."""
-
-    def may_see_relative(self, *_: object) -> bool:
-        return True
-
-    may_resume = may_use_limit = may_see_relative
+def _unlimited_key() -> ScopedCall:
+    """Return a caller who may see every queue. Views of ended work read none of its services."""
+    return ScopedCall(Services.__new__(Services), None)
 
 
 class Facts(NamedTuple):
@@ -74,11 +72,12 @@ class Search(NamedTuple):
 
 
 def arguments_of(payload: bytes) -> list[tuple[str, str]]:
-    """Return the names and values of a payload's own numbers and words."""
+    """Return the names and values of a payload's own numbers and words, unless sensitive."""
     value = msgspec.msgpack.decode(payload) if payload else None
     named = value.get("args", value) if isinstance(value, dict) else None
     pairs = named.items() if isinstance(named, dict) else ()
-    return [(name, str(one)) for name, one in pairs if type(one) in (int, str)]
+    hidden = value.get("sensitive", ()) if pairs else ()
+    return [(key, str(one)) for key, one in pairs if type(one) in (int, str) and key not in hidden]
 
 
 @dataclass
@@ -175,7 +174,7 @@ class History:
         self._jobs[job.id] = job
         self._largest = max(self._largest, job.size + execution.size)
         if execution.finished_ms:
-            rendered = execution_view(_UnlimitedKey(), execution, "msgpack", state.log_time_ms)
+            rendered = execution_view(_unlimited_key(), execution, "msgpack", state.log_time_ms)
             view = msgspec.msgpack.decode(msgspec.msgpack.encode(rendered), type=type(rendered))
             view = view if origin is None else replace(view, origin=origin.name.lower())
         errors = [one.error for one in execution.attempts if one.error is not None]
@@ -304,7 +303,7 @@ class History:
         """Return the ended jobs that are not listed, if retention is short."""
         names = {int(one.job_id) for one in listed}
         return [
-            job_view(_UnlimitedKey(), job, [], None, "msgpack", self._latest_ms())
+            job_view(_unlimited_key(), job, [], None, "msgpack", self._latest_ms())
             for job in (self._jobs.values() if self._limits.forgets else ())
             if job.id not in names and job.state is not JobState.ACTIVE
         ]

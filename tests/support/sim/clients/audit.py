@@ -85,7 +85,8 @@ class AuditWorkload:
 
     async def _check(self) -> None:
         entries = self._client.audit_log(queue=AUDITED, consistency="strong")
-        found = Counter([(one.action, one.job_ids[0]) async for one in entries])
+        # A bulk action that names no queue is listed too, and has no job.
+        found = Counter([(one.action, one.job_ids[0]) async for one in entries if one.job_ids])
         self.around.history.counts["audit entries"] += len(found)
         if repeated := [action for action, count in found.items() if count > 1]:
             self.around.violated(f"audit_twice: {repeated[:3]} are in the log more than once")
