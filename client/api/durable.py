@@ -115,7 +115,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             )
 
         with needing_durable_tasks("requests"):
-            return await self._load_result(await self._following(execution_id, poll))
+            view = await self._following(execution_id, poll)
+        return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
     @replayable
     async def send_or_start(

@@ -204,7 +204,9 @@ class ExecutionCalls(StoreCalls):
                 wait_s = min(-(-(by_ms - began_ms) // 1_000), max_wait_s) if may_wait else 0
                 if wait_s > 0:
                     call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
-                view = await self._call(call)
+                # A wait is rounded up to seconds, and that must not extend the deadline.
+                left_ms = by_ms + self.timeout_ms - began_ms - call.wait_ms
+                view = await self._call(call, min(self.timeout_ms, max(left_ms, 1_000)))
             now_ms = self._policy.now_ms()
             if has_ended(view) or now_ms >= by_ms:
                 return view

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from timeball.client import Client, Hold, Success, SyncClient, Unavailable
+from timeball.client.transport.flow import flow
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1"}
 EXECUTION = "/v1/executions/7-1"
@@ -192,3 +193,21 @@ async def test_batched_create_on_a_closed_client_raises() -> None:
     await client.close()
     with pytest.raises(RuntimeError, match="the client is closed"):
         await client.create()
+
+
+def test_rounding_a_wait_up_to_seconds_does_not_extend_its_deadline(kit, monkeypatch) -> None:
+    limits_ms = []
+
+    def recording(call, policy, timeout_ms, attempt_timeout_ms):
+        limits_ms.append(call.wait_ms + timeout_ms)
+        return flow(call, policy, timeout_ms, attempt_timeout_ms)
+
+    async def scenario() -> None:
+        (ended := asyncio.Event()).set()
+        async with kit.peers(1) as [peer], Client(peer.url, timeout_ms=8_000) as client:
+            peer.usual[EXECUTION] = ends_at(kit, ended)
+            await client.wait("7-1", wait_ms=4_500)
+
+    monkeypatch.setattr("timeball.client.api.base.flow", recording)
+    kit.run(scenario())
+    assert limits_ms[-1] <= 12_500
