@@ -184,15 +184,7 @@ class NamedLimitsChecker:
         return charges
 
     def _follow_unstarted(self, pairs: list[tuple[object, object]]) -> list[LimitKey]:
-        tokens = []
-        for operation, results in pairs:
-            if isinstance(operation, operations.Release):
-                verdicts = zip(operation.holds, results, strict=True)
-                accepted = {hold[2] for hold, each in verdicts if each is ItemResult.ACCEPTED}
-                tokens += sorted(accepted.intersection(operation.unstarted))
-            elif isinstance(operation, operations.Suspend):
-                verdicts = zip(operation.items, results, strict=True)
-                tokens += [x.token for x, y in verdicts if x.unstarted and y is ItemResult.ACCEPTED]
+        tokens = unstarted_tokens(pairs)
         expired = {x[2] for y, _ in pairs if isinstance(y, operations.Expire) for x in y.holds}
         acquired = [each for of_one in self._acquired.values() for each in of_one.values()]
         returned = []
@@ -340,6 +332,20 @@ def _most_cost(rate: RateLimit, passed_ms: int) -> float:
     if rate.burst:
         return rate.burst + passed_ms * rate.executions / rate.per_ms
     return rate.executions if passed_ms < rate.per_ms else float("inf")
+
+
+def unstarted_tokens(pairs: list[tuple[object, object]]) -> list[int]:
+    """Return the leases that workers gave back unstarted, by operations and their results."""
+    tokens = []
+    for operation, results in pairs:
+        if isinstance(operation, operations.Release):
+            verdicts = zip(operation.holds, results, strict=True)
+            accepted = {hold[2] for hold, each in verdicts if each is ItemResult.ACCEPTED}
+            tokens += sorted(accepted.intersection(operation.unstarted))
+        elif isinstance(operation, operations.Suspend):
+            verdicts = zip(operation.items, results, strict=True)
+            tokens += [x.token for x, y in verdicts if x.unstarted and y is ItemResult.ACCEPTED]
+    return tokens
 
 
 def _is_surely_a_start(execution: Execution) -> bool:

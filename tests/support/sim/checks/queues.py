@@ -13,12 +13,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import asdict, replace
 
+from support.sim.checks.named_limits import unstarted_tokens
 from support.sim.clients.base import Client, Environment
 from support.sim.limits import Quota
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
-from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, decode_entry
 from timeball.cluster.state.schema.settings import RateLimit
 
 QUEUES = ("even", "odd")
@@ -95,20 +96,25 @@ class LimitsChecker:
     def __init__(self) -> None:
         self.examined = 0
         """Leases granted in queues with settings."""
-        self._granted: defaultdict[str, list[int]] = defaultdict(list)
-        """Log times of each queue's starts since its settings changed, or it has had a window."""
+        self._granted: defaultdict[str, dict[int, int]] = defaultdict(dict)
+        """By token, log times of a queue's starts since it changed, or has had a window."""
         self._with_window: set[str] = set()
         self._changes = 0
         self._were_idle: set[Execution] = set()
 
     def find_violations(
-        self, state: StateMachine, index: int, applied: ApplyResult
+        self, state: StateMachine, index: int, entry: bytes, applied: ApplyResult
     ) -> Iterator[str]:
         """Return the violations after the entry at `index`.
 
         A queue whose settings this entry changed is skipped, because existing leases continue.
         """
         self._follow_changes(state, list(applied.queues))
+        if any(self._granted.values()):
+            pairs = list(zip(decode_entry(entry).operations, applied.results, strict=True))
+            for token in unstarted_tokens(pairs):
+                for starts in self._granted.values():
+                    starts.pop(token, None)
         granted: defaultdict[str, list[Execution]] = defaultdict(list)
         for token, execution in state.leased.items():
             if token // NUMBERED_PER_ENTRY == index:
@@ -149,9 +155,9 @@ class LimitsChecker:
             if 0 < most < keys[key]:
                 yield f"{keys[key]} of key {key} are leased, and {most} may be"
         rate = settings.rate_limit
-        if rate is not None and (starts := sum(map(_is_start, new))):
-            times = self._granted[queue]
-            times += [state.log_time_ms] * starts
+        if rate is not None and (tokens := [one.token for one in new if _is_start(one)]):
+            self._granted[queue] |= dict.fromkeys(tokens, state.log_time_ms)
+            times = self._granted[queue].values()
             for at, since_ms in enumerate(times):
                 passed_ms = max(state.log_time_ms - since_ms, 0)
                 if len(times) - at > _most_starts(rate, passed_ms):

@@ -52,7 +52,7 @@ class Witness(Observer):
         if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
             lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
         examined = judge.examined
-        lines += judge.find_violations(state, index, applied)
+        lines += judge.find_violations(state, index, entry, applied)
         self._run.limited += judge.examined - examined
         self._place.process.call_now(self._applied, index, term, entry, digest, lines)
 
