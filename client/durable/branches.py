@@ -16,7 +16,7 @@ import math
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from contextvars import Context
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -28,6 +28,8 @@ from timeball.client.handlers.exits import FAMILIES, ORIGINS, TICKS, contain_exi
 
 _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 """The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
+WRITING = ContextVar("timeball_writing", default=False)
+"""Whether the worker is writing a checkpoint in a handler's task. Its timers are its own."""
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
@@ -123,7 +125,7 @@ def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asynci
         return None
     if INSIDE.get() or (getattr(callback, "__module__", "") or "").startswith(_NOT_DEADLINES):
         return None
-    return asyncio.current_task(loop)
+    return None if WRITING.get() else asyncio.current_task(loop)
 
 
 def current_branch(blocking: bool) -> object:

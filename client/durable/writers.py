@@ -7,10 +7,12 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from timeball.client.api.proxy import Handover, ProxyTarget, Request
+from timeball.client.durable.branches import WRITING
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
@@ -67,7 +69,12 @@ def writer_of(target: ProxyTarget) -> Writer:
             written = target.write_checkpoint(item)
         else:  # a plain handler runs a loop of its own
             written = asyncio.wrap_future(start(item))
-        result: CheckpointResult = await written
+        outer = WRITING.set(True)
+        try:
+            result: CheckpointResult = await written
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                WRITING.reset(outer)
         return result
 
     blocking = partial(_write_through, target.perform)

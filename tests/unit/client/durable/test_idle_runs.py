@@ -271,3 +271,24 @@ async def test_a_worker_keeps_a_bounded_number_of_idle_runs_and_all_of_them_fini
             await job.send_message("go", number)
         assert [await job.result(wait_ms=10 * MINUTE) for job in jobs] == list(range(12))
     assert max(counts) == 3 + 2
+
+
+async def test_its_wait_for_a_slot_is_not_stored_as_a_time_limit_of_the_task():
+    @task
+    async def waiter() -> None:
+        run = current_execution()
+        await receive_unseen(run)
+        await run.sleep("replay", HOUR)
+
+    @task
+    async def busy() -> None:
+        await asyncio.sleep(10)
+
+    async with serving(waiter, busy, slots=1) as (cluster, client):
+        job = await waiter.submit(client)
+        await cluster.advance(seconds=5)
+        await busy.submit(client)
+        await cluster.advance(seconds=1)
+        await job.send_message("go", None)
+        await cluster.advance(hours=1, minutes=1)
+        assert await job.state() == "succeeded"
