@@ -40,7 +40,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job, declare_queue, declare_task
-from timeball.cluster.state.apply.durable import pins, room
+from timeball.cluster.state.apply.durable import overdraft, pins, room
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.send_or_start import send_or_start
@@ -324,6 +324,11 @@ class StateMachine(StateReader):
     def capacity(self, execution: Execution, need: Need) -> int:
         """Return how many executions with this need may run at once, if this one is among them."""
         return room.capacity(self._store, execution, need)
+
+    def needed_by_holders(self) -> list[Execution]:
+        """Return the holders of the overdraft, and all executions that they wait for."""
+        holders = sorted(self._store.durable.holders, key=lambda one: one.sequence)
+        return overdraft.needed_by(self._store, holders)
 
     def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
         """Return the keys of named limits that do not allow a scheduled execution's next lease."""

@@ -153,6 +153,9 @@ class RoomBlocked:
         for holder in sorted(self._state.durable.holders, key=lambda one: one.sequence):
             yield [holder] if holder in gate.blocked else []
             yield gate.families.get((holder.job.id,), ())
+        if self._state.durable.waiters:
+            for needed in self._state.needed_by_holders():
+                yield [needed] if needed in gate.blocked else []
         if self._state.workflows.running and (oldest := self._state.workflows.oldest_of(queue)):
             yield gate.families.get((oldest.id,), ())
         for rank in sorted(gate.ranks):

@@ -81,6 +81,14 @@ RULES = (
         ["test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_for"],
     ),
     Mutant(
+        "awaited-job-waits-in-line-for-room",
+        "The job that a holder of the overdraft waits for passes those that have no room.",
+        "cluster/dispatch/claims/room_blocked.py::RoomBlocked._lines",
+        "self._state.durable.waiters",
+        "False",
+        ["test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room"],
+    ),
+    Mutant(
         "awaited-job-is-shown-to-any-key",
         "A limited key sees nothing of an awaited job in another queue.",
         "cluster/services/scope.py::ScopedCall.may_see_awaited",

@@ -56,16 +56,14 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
     holders, line = store.durable.holders, _with_ancestors(store, execution)
     parents = {holder: parent_of(store, holder) for holder in holders}
     roots = [holder for holder, parent in parents.items() if parent not in holders]
+    if any(_is_awaited(store, one) for one in line):  # holders that wait for jobs may need it
+        roots = [root for root in roots if root in line or not _waits_for_job(store, root)]
     held = next((one for one in line if one in holders), None)
     if held is None:
         # A holder may wait for days. It must not block one that has its wait behind it.
         is_woken = is_woken or any(has_waited(one) for one in line)
         allowed = 1 + is_woken + _leads_workflows(store, line[-1])
-        rivals = set(roots)
-        if any(_is_awaited(store, one) for one in line):  # holders that wait for jobs may need it
-            waiting = [holder for holder in holders if table_of(store, holder).awaited]
-            rivals -= {_with_ancestors(store, holder)[-1] for holder in waiting}
-        if sum(root.job.queue == line[-1].job.queue for root in rivals) >= allowed:
+        if sum(root.job.queue == line[-1].job.queue for root in roots) >= allowed:
             return False
     elif held is not execution and held in parents.values():
         return False  # one child at a time
@@ -148,6 +146,31 @@ def _is_awaited(store: Store, execution: Execution) -> bool:
     """Whether an execution other than its parent waits for it."""
     waiters = store.durable.waiters.get(execution.job.id, ())
     return any(execution.job.id in table_of(store, one).awaited.values() for one in waiters)
+
+
+def _waits_for_job(store: Store, execution: Execution) -> bool:
+    """Whether it, or a descendant, waits for a job that is not its child."""
+    return any(one.table is not None and one.table.awaited for one in needed_by(store, [execution]))
+
+
+def needed_by(store: Store, executions: list[Execution]) -> list[Execution]:
+    """Return these executions, and all that they wait for through children and awaited jobs."""
+    found, seen = list(executions), set(executions)
+    for one in found:  # it grows
+        if one.table is None or one.state in TERMINAL:
+            continue
+        job_ids = [*one.table.children.values(), *one.table.awaited.values()]
+        jobs = [store.jobs.get(job_id) for job_id in job_ids]
+        others: list[object] = [job.executions for job in jobs if job is not None]
+        for name in one.table.awaited:  # it may be one run of a schedule
+            awaited = one.table.checkpoints[name].awaited
+            assert awaited is not None
+            others.append(store.execution(awaited.job, awaited.nominal_ms))
+        for other in others:
+            if isinstance(other, Execution) and other not in seen:
+                seen.add(other)
+                found.append(other)
+    return found
 
 
 def _leads_workflows(store: Store, execution: Execution) -> bool:

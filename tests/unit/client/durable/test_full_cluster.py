@@ -391,3 +391,33 @@ async def test_a_holder_of_the_overdraft_does_not_block_the_job_that_it_waits_fo
             await waiter.submit(world.client, number, other.id)
         async with Worker(world.client, tasks=[sleeper, waiter]):
             await world.drain(4)
+
+
+@pytest.mark.parametrize("through", ["itself", "a child", "another job"])
+async def test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room(through):
+    job_ids = []
+
+    @task(queue="big", retry=ONCE)
+    async def relay() -> None:
+        await current_execution().wait_for("last", job_ids[-1])
+
+    @task(queue="big", retry=ONCE)
+    async def holder(relay_id: str) -> None:
+        run = current_execution()
+        await store(0, 4, 60_000)
+        if through == "a child":
+            await run.call("child", relay.step())
+        else:
+            await run.wait_for("other", relay_id or job_ids[-1])
+
+    @task(queue="big", retry=ONCE)
+    async def grower(number: int) -> None:
+        await store(number, 4, 60_000)
+
+    async with full(64 * MIB, big=100_000) as world:
+        later = grower.with_options(delay=timedelta(minutes=1))
+        job_ids += [(await later.submit(world.client, number)).id for number in range(1, 5)]
+        relay_id = (await relay.submit(world.client)).id if through == "another job" else ""
+        await holder.submit(world.client, relay_id)
+        async with Worker(world.client, tasks=[relay, holder, grower], concurrency=1):
+            await world.drain(5 + (through != "itself"))
