@@ -1,6 +1,7 @@
 """`run.patched`: whether a run takes the code that a deploy has added.
 
-    $patch-…   [name, pass, answer]; False also stands for the earlier passes that have no fact
+    $patch-…   [name, pass, answer, reason]; False also stands for the earlier passes that have no
+               fact, and its reason is the stored call that was still to be made
 
 An answer is queued at once, so it is stored before any call that begins later. If the table has a
 call that the replay has yet to make, and no answer, then code without the patch has passed here.
@@ -55,11 +56,14 @@ class Patches:
         self._new: set[tuple[str, int]] = set()
         self._old: dict[str, int] = {}
         """The passes that are stored as True, and for each name the last that is False."""
-        for fact in limits.delivered:
-            if fact.name.startswith(PATCH):
-                self._note(*fact.value)
         self._reasons: dict[str, str] = {}
         """By a stored call that was still to be made, a patch that was False because of it."""
+        self._stored_reasons: dict[tuple[str, int], str] = {}
+        for fact in limits.delivered:
+            if fact.name.startswith(PATCH):
+                name, number, is_new, reason = fact.value
+                self._note(name, number, is_new)
+                self._stored_reasons[name, number] = reason
         self._doubted: set[str] = set()
         """The patches that may be False only because of the calls of another branch."""
         self._names = Names()
@@ -100,17 +104,19 @@ class Patches:
         with self._lock:
             self._names.number(DurableCall(name), current_branch(is_thread), lambda _: True)
         number += 1
-        is_new = (name, number) in self._new
+        is_new, reason = (name, number) in self._new, self._stored_reasons.get((name, number), "")
         if not is_new and number > self._old.get(name, 0):
             is_new = not (self._has_thread_passed() if is_thread else self._has_passed())
             if not is_new:  # one fact serves all the passes that a replay finds
-                self._reasons |= {call: name for _, call in (self._unmade or [])[-1:]}
+                reason = self._unmade[-1][1] if self._unmade else ""
                 self._table.unqueue(_fact_of(name, self._old.get(name, 0)))
                 if not (is_thread or _is_only_branch()):
                     self._doubted.add(name)
                     _DOUBTED.set((*_DOUBTED.get(), name))
             self._note(name, number, is_new)
-            self._table.add_value_fact(_fact_of(name, number), [name, number, is_new])
+            self._table.add_value_fact(_fact_of(name, number), [name, number, is_new, reason])
+        if reason:  # the run that has answered may have stopped before it could warn
+            self._reasons[reason] = name
         self._passes[name] = line, number, is_new
         return is_new
 

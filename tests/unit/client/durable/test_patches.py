@@ -285,3 +285,26 @@ async def test_an_answer_that_rests_on_other_branches_causes_a_warning(code, has
         await job.result()
         warnings = " ".join((await code.client.execution(job.execution_id)).warnings)
         assert ("only other branches" in warnings) is not has_passed
+
+
+async def test_a_doubtful_answer_is_warned_of_although_its_run_fails_first(code):
+    answers = []
+
+    async def article():
+        if code.version == 1:
+            await code.do("skipped later")
+            raise ConnectionError
+        answers.append(await code.is_new())
+        await code.do("publish")
+        if len(answers) == 1:
+            raise ConnectionError
+
+    retried = task(retry=Retry(max_attempts=3, initial_ms=60_000, max_ms=60_000))(article)
+    async with VirtualCluster(tasks=[retried]) as cluster:
+        job = await retried.submit(cluster.client())
+        await cluster.advance(seconds=1)
+        code.version = 2
+        await job.result(wait_ms=600_000)
+        warnings = (await cluster.client().execution(job.id)).warnings
+    assert answers == [False, False]
+    assert any("was False because" in each for each in warnings)
