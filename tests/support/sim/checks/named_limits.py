@@ -345,6 +345,9 @@ def unstarted_tokens(pairs: list[tuple[object, object]]) -> list[int]:
         elif isinstance(operation, operations.Suspend):
             verdicts = zip(operation.items, results, strict=True)
             tokens += [x.token for x, y in verdicts if x.unstarted and y is ItemResult.ACCEPTED]
+        elif isinstance(operation, operations.Decline):
+            verdicts = zip(operation.items, results, strict=True)
+            tokens += [x.token for x, y in verdicts if y is ItemResult.ACCEPTED]
     return tokens
 
 
