@@ -84,11 +84,15 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         queue: str | None = None,
         message_id: str | None = None,
         value_type: Any = None,
+        wait_for_room: bool = True,
     ) -> messages.MessageSent:
-        """Like `send_message`, for a message whose reply `wait_for_reply` is to read."""
+        """Like `send_message`, for a message whose reply `wait_for_reply` is to read.
+
+        If `wait_for_room` is False, a full queue or cluster raises `Overloaded` at once.
+        """
         message = self._new_message(name, value, value_type, message_id)
         message = replace(message, idempotency_key=idempotency_key, queue=queue)
-        return await self._send_to(execution_id, message, "/v1/requests", "requests")
+        return await self._send_to(execution_id, message, "/v1/requests", "requests", wait_for_room)
 
     async def wait_for_reply(
         self,
@@ -175,7 +179,12 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         return messages.NewMessage(name=name, value=encoded, message_id=message_id)
 
     async def _send_to(
-        self, execution_id: str | None, message: messages.NewMessage, path: str, feature: str
+        self,
+        execution_id: str | None,
+        message: messages.NewMessage,
+        path: str,
+        feature: str,
+        wait_for_room: bool = True,
     ) -> messages.MessageSent:
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__
@@ -188,7 +197,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             call = HttpCall("POST", path, messages.MessageSent, body, request_id, repeat=safe)
             try:
                 with needing_durable_tasks(feature):
-                    return await self._call(call)
+                    return await self._call(call._replace(waits_for_room=wait_for_room))
             except NotFound as error:
                 if not error.replaced_by or execution_id is None:
                     raise

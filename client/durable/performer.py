@@ -40,7 +40,13 @@ from timeball.client.durable.raised import (
     Reactions,
     decode_error,
 )
-from timeball.client.durable.requests import CloseCall, RequestCall, past_rejections, takes_message
+from timeball.client.durable.requests import (
+    CloseCall,
+    NoRoom,
+    RequestCall,
+    past_rejections,
+    takes_message,
+)
 from timeball.client.durable.table import CheckpointTable, copied
 from timeball.client.durable.time_limits import Expired, TimeLimits
 from timeball.client.durable.waits import Waits
@@ -383,7 +389,10 @@ class Performer:
                 storing = self.cleanup.store_interrupted(call, fields, blocking)
                 await storing if blocking else self._waits.record(storing)
             raise
-        if stored is None and call.kind == "value":
+        except NoRoom as refusal:
+            stored = None
+            self._table.note_refusal(f"send the request of {call.name!r}", refusal)
+        if stored is None and fields is not None and call.kind == "value":
             self._table.keep_unstored(call, fields)
         if stored is None and call.kind != "call":
             await self._waits.leave(call.name, blocking)

@@ -25,7 +25,7 @@ from timeball.client.durable.errors import (
 )
 from timeball.client.durable.names import MAX_NAME
 from timeball.client.durable.table import CheckpointTable, copied
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, Overloaded
 from timeball.client.handlers.context import ExecutionContext, current_execution, masker_of
 from timeball.client.handlers.durable_methods import COLLECTING
 from timeball.client.handlers.request_methods import SyncTaskRequest, TaskRequest
@@ -165,6 +165,10 @@ class CloseCall(DurableCall):
         return bool(stored.value)
 
 
+class NoRoom(Exception):
+    """The cluster has no room for the request of `ask`, so the run suspends and tries again."""
+
+
 class _ClientCall(DurableCall):
     """A part of `ask` that makes a request to the cluster, and stores plain data."""
 
@@ -235,10 +239,12 @@ async def ask(
 
     async def send(blocking: bool) -> list[str]:
         message_id = message["message_id"] or current_execution().checkpoint_key
-        keywords = {**message, "message_id": message_id}
-        sent = await invoke(
-            reading_client(given, None, blocking), "send_request", given, **keywords
-        )
+        keywords = {**message, "message_id": message_id, "wait_for_room": False}
+        client = reading_client(given, None, blocking)
+        try:
+            sent = await invoke(client, "send_request", given, **keywords)
+        except Overloaded as error:  # its recipient may need this slot to make room
+            raise NoRoom(str(error)) from None
         return [sent.execution_id, sent.message_id]
 
     async def read(blocking: bool) -> Any:

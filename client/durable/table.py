@@ -150,9 +150,13 @@ class CheckpointTable:
         if not isinstance(refusal, Overloaded | QueueDraining):
             return await self._refused(call, fields, blocking, refusal)
         what = "create its child" if "job" in fields else f"store checkpoint {call.name!r}"
-        log.warning("execution %s waits to %s: %s", context.execution_id, what, refusal)
-        self.is_refused = True
+        self.note_refusal(what, refusal)
         return None
+
+    def note_refusal(self, what: str, refusal: Exception) -> None:
+        """Record that the cluster has had no room for something."""
+        log.warning("execution %s waits to %s: %s", self._context.execution_id, what, refusal)
+        self.is_refused = True
 
     async def _refused(
         self, call: DurableCall, fields: Fields, blocking: bool, why: Exception

@@ -102,6 +102,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """Called once an attempt has failed that may have been applied."""
     once: bool = False
     """Whether it is too expensive to retry."""
+    waits_for_room: bool = True
+    """Whether it is retried when the cluster is full."""
 
 
 class Send(NamedTuple):
@@ -249,7 +251,8 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         )
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
-        if following is None or call.once:
+        is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
+        if following is None or call.once or (is_full and not call.waits_for_room):
             raise _exhausted_error(with_last_response(error, responded), attempts, call)
         if following.pause_ms:
             yield Pause(following.pause_ms)

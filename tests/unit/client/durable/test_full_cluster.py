@@ -421,3 +421,30 @@ async def test_the_job_that_a_holder_waits_for_passes_others_that_wait_for_room(
         await holder.submit(world.client, relay_id)
         async with Worker(world.client, tasks=[relay, holder, grower], concurrency=1):
             await world.drain(5 + (through != "itself"))
+
+
+@task(queue="other", retry=ONCE)
+async def asker(job_id: str) -> None:
+    assert await current_execution().ask("question", job_id, "echo", "x" * 500, str) == "x" * 500
+
+
+@task(queue="other", retry=ONCE)
+def blocking_asker(job_id: str) -> None:
+    assert current_execution().sync.ask("question", job_id, "echo", "x" * 500, str) == "x" * 500
+
+
+@pytest.mark.parametrize("kind", [asker, blocking_asker])
+async def test_an_ask_without_room_leaves_its_slot_to_the_recipient(kind):
+    @task(queue="big", retry=ONCE)
+    async def echo() -> None:
+        for _ in range(6):
+            request = await current_execution().receive_request("echo", str)
+            await request.reply(request.value)
+
+    async with full(64 * MIB) as world:
+        job = await echo.with_options(delay=timedelta(seconds=5)).submit(world.client)
+        for _ in range(6):
+            await kind.submit(world.client, job.id)
+        await world.client.update_queue("big", max_bytes=1_000)
+        async with Worker(world.client, tasks=[echo, kind], concurrency=1):
+            await world.drain(7, timedelta(seconds=25))
