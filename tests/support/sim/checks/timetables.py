@@ -290,6 +290,8 @@ def judge_triggers(seen: Timetables) -> Iterator[str]:
         repeated = {"skipped" if answers[0].status == "skipped" else "duplicate"}
         if seen.forgets:  # only the execution shows that it was skipped
             repeated.add("duplicate")
+            if answers[0].status == "duplicate":  # the archive may have been unavailable then
+                repeated.add("skipped")
         if len(made) > 1 or any(response.status not in repeated for response in answers[1:]):
             yield f"{request}: made {sorted(made)}: {[response.status for response in answers]}"
         yield from _trigger_ran(seen, answers[0], made)
