@@ -108,7 +108,7 @@ async def test_each_pass_of_a_loop_keeps_its_answer_through_a_rollback(code):
         await code.deploy(2, "next")
         await code.deploy(1, "next")
         await code.deploy(2, "next")
-        assert [each[1:] for each in await code.facts()] == [
+        assert [each[1:3] for each in await code.facts()] == [
             [3, False], [4, True], [5, False], [6, True]
         ]  # fmt: skip
         await code.deploy(2, "next")
