@@ -8,7 +8,6 @@ from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import Conflict, NewJob, NotFound, PermissionDenied
-from timeball.cluster.state.machine import StateMachine
 
 JOB = NewJob(queue="mail", idempotency_key="ann")
 
@@ -64,11 +63,10 @@ async def test_api_key_sends_starts_and_waits_only_in_its_queues(history_nodes):
 
 
 @virtual
-async def test_cluster_below_the_feature_level_refuses_and_stores_nothing(
-    history_nodes, monkeypatch
-):
-    monkeypatch.setattr(StateMachine.__init__, "__defaults__", (13,))
-    client = await history_nodes().ready()
+async def test_cluster_below_the_feature_level_refuses_and_stores_nothing(history_nodes):
+    nodes = history_nodes()
+    nodes.levels["a"] = 13
+    client = await nodes.ready()
     run = await Run.start(client)
     for call in (client.send_request(run.id, "m"), client.send_or_start(JOB, "m")):
         with pytest.raises(Conflict, match="level 14"):
