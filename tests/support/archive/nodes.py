@@ -77,6 +77,8 @@ class ArchiveNodes(Nodes):
                 raft=RaftSettings(trailing_entries=1, segment_bytes=4096, journal_step_bytes=1024),
                 archive=Location(link, self.directory / name),
             )
+            if name in self.levels:
+                node.group.consensus._level = node.group.state.supported_level = self.levels[name]
             member.consensus, member.machine = node.group.consensus, node.group.state
             await node.group.start()
             member.up = True
