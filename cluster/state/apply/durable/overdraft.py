@@ -15,7 +15,7 @@ from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus, max_table_bytes
-from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
+from timeball.cluster.state.schema.feature_levels import LARGE_VALUES, REQUESTS
 from timeball.cluster.state.store import Store
 
 OVERDRAFT_BYTES: Final = 42 * 1024 * 1024
@@ -63,7 +63,10 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         # A holder may wait for days. It must not block one that has its wait behind it.
         is_woken = is_woken or any(has_waited(one) for one in line)
         allowed = 1 + is_woken + _leads_workflows(store, line[-1])
-        if sum(root.job.queue == line[-1].job.queue for root in roots) >= allowed:
+        rivals = [root for root in roots if root.job.queue == line[-1].job.queue]
+        if store.level >= REQUESTS and any(_waits_for_message(store, root) for root in rivals):
+            allowed += 1  # its sender may be in the same queue
+        if len(rivals) >= allowed:
             return False
     elif held is not execution and held in parents.values():
         return False  # one child at a time
@@ -146,6 +149,13 @@ def _is_awaited(store: Store, execution: Execution) -> bool:
     """Whether an execution other than its parent waits for it."""
     waiters = store.durable.waiters.get(execution.job.id, ())
     return any(execution.job.id in table_of(store, one).awaited.values() for one in waiters)
+
+
+def _waits_for_message(store: Store, execution: Execution) -> bool:
+    """Whether it is suspended for a message. Names with `$` are deadlines and replies."""
+    table = table_of(store, execution)
+    waits = [table.checkpoints.get(name) for name in table.waiting_for]
+    return any(x is not None and x.message and not x.message.startswith("$") for x in waits)
 
 
 def _waits_for_job(store: Store, execution: Execution) -> bool:

@@ -448,3 +448,23 @@ async def test_an_ask_without_room_leaves_its_slot_to_the_recipient(kind):
         await world.client.update_queue("big", max_bytes=1_000)
         async with Worker(world.client, tasks=[echo, kind], concurrency=1):
             await world.drain(7, timedelta(seconds=25))
+
+
+async def test_a_holder_that_waits_for_a_request_does_not_block_its_askers():
+    @task(queue="big", retry=ONCE)
+    async def echo() -> None:
+        for _ in range(6):
+            request = await current_execution().receive_request("echo", str)
+            await request.reply(request.value)
+
+    @task(queue="big", retry=ONCE)
+    async def neighbour(job_id: str) -> None:
+        await current_execution().ask("question", job_id, "echo", "x" * 500, str)
+
+    async with full(64 * MIB) as world:
+        job = await echo.submit(world.client)
+        for _ in range(6):
+            await neighbour.submit(world.client, job.id)
+        await world.client.update_queue("big", max_bytes=1_000)
+        async with Worker(world.client, tasks=[echo, neighbour], concurrency=1):
+            await world.drain(7, timedelta(minutes=3))
