@@ -195,7 +195,7 @@ def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
     return {
         "name": parameter.name,
         "in": parameter.location,
-        "required": parameter.location == "path",
+        "required": parameter.required or parameter.location == "path",
         "description": parameter.description,
         "schema": schema,
     }

@@ -48,6 +48,8 @@ class Parameter(msgspec.Struct, frozen=True):
     description: str
     location: Location = "query"
     default: Any = None
+    required: bool = False
+    """For the description; the handler enforces it. A path parameter is always required."""
 
 
 def number_parameter(

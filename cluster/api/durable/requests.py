@@ -57,7 +57,10 @@ async def send_request(call: ApiCall) -> HandlerResult:
     "/v1/executions/{execution_id}/reply",
     summary="Get the reply to a request",
     permission=permissions.READ_OR_SUBMIT,
-    parameters=(Parameter("message_id", messages.MessageId, "The id of the request."), _WAIT),
+    parameters=(
+        Parameter("message_id", messages.MessageId, "The id of the request.", required=True),
+        _WAIT,
+    ),
     replies={200: _OUTCOME},
 )
 async def get_reply(call: ApiCall) -> HandlerResult:

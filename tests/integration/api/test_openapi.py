@@ -85,7 +85,7 @@ has a pattern, which Schemathesis does not heed at boundaries.)"""
 FRACTION = r"expected .*an integer.*, got (-?\d+[.e][\d.e+-]+|a number)"
 """To JSON Schema 5.0 is an integer; numbers here are strict."""
 BETWEEN_FIELDS = ("give either `version` or `execution_id`", "must be a version of the same app")
-BETWEEN_FIELDS += ("allowed only with `job`",)
+BETWEEN_FIELDS += ("allowed only with `job`", "needs `queues`: a key for all queues")
 BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
 SCHEMA = schemathesis.openapi.from_dict(
