@@ -488,6 +488,7 @@ class Reporter:
             self._garbage_bytes += lease.stored_bytes
             if outcome != "failed":  # else hooks may still need it
                 lease.context.delivery, lease.context.durable = lease.delivery, None
+                lease.context.task_call = None
         if self._garbage_bytes > _MAX_GARBAGE_BYTES:
             self._garbage_bytes = 0
             asyncio.get_running_loop().call_soon(gc.collect)
