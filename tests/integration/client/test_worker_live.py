@@ -160,7 +160,8 @@ async def test_all_workers_stop_on_a_signal_without_the_calls_that_windows_lacks
     loop, before = asyncio.get_running_loop(), signal.getsignal(signal.SIGTERM)
     for name in ("add_signal_handler", "remove_signal_handler", "add_reader"):
         monkeypatch.setattr(loop, name, unavailable)
-    for name in ("select.poll", "os.pidfd_open", "os.killpg", "os.setsid", "os.WNOHANG"):
+    monkeypatch.delattr("os.pidfd_open", raising=False)  # some builds for Linux lack it too
+    for name in ("select.poll", "os.killpg", "os.setsid", "os.WNOHANG"):
         monkeypatch.delattr(name)
     async with Client(shared_cluster.urls) as client:
         workers = [Worker(client, queue, lambda context: "done") for _ in range(2)]
