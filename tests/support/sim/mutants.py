@@ -55,7 +55,9 @@ _OTHERS = (
     "batch-mixes-keys",
     "ended-run-is-still-counted",
 )
-BY_NAME: dict[str, Mutant] = {
+_SECOND_DEFENCES = {"batch-mixes-keys": "edited-items-share-a-call"}
+"""Rules that would hide the loss of another, and are removed with it."""
+_ALL: dict[str, Mutant] = {
     mutant.name: mutant
     for mutant in (
         *timetable_rules.RULES,
@@ -71,19 +73,26 @@ BY_NAME: dict[str, Mutant] = {
         *deploy_rules.RULES,
         *workflow_rules.RULES,
     )
-    if mutant in timetable_rules.RULES or mutant.name in _OTHERS
+}
+BY_NAME = {
+    name: mutant
+    for name, mutant in _ALL.items()
+    if mutant in timetable_rules.RULES or name in _OTHERS
 }
 
 
 def without_rule(name: str) -> list[tuple[Any, str, Any]]:
-    """Return the patch that removes a rule."""
-    mutant = BY_NAME[name]
+    """Return the patches that remove a rule."""
+    return [_patch(_ALL[each]) for each in (name, _SECOND_DEFENCES.get(name)) if each]
+
+
+def _patch(mutant: Mutant) -> tuple[Any, str, Any]:
     path, function = mutant.place.split("::")
     module = importlib.import_module(f"timeball.{path.removesuffix('.py').replace('/', '.')}")
     changed = dict(vars(module))
     text = mutant.applied_to((ROOT / path).read_text("utf-8"))
     exec(compile(text, path, "exec"), changed)
-    return [(_at(vars(module), function), "__code__", _at(changed, function).__code__)]
+    return _at(vars(module), function), "__code__", _at(changed, function).__code__
 
 
 def _at(namespace: dict[str, Any], path: str) -> Any:
