@@ -36,8 +36,8 @@ RULES = (
         "patch-answer-is-not-stored",
         "Every replay gets the same answer from a patch.",
         f"{PATCHES}.answer",
-        "is_new = (name, number) in self._new",
-        "is_new = False",
+        "= (name, number) in self._new,",
+        "= False,",
         ["test_each_pass_of_a_loop_keeps_its_answer_through_a_rollback"],
     ),
     Mutant(
