@@ -61,7 +61,7 @@ class Provider:
         return jwt.encode(claims, self.key, self.algorithm, {"kid": self.key_id})
 
     def application(self):
-        """Signs in whoever the form names. The authorization code is that name."""
+        """Signs in the user that the form names. The authorization code is that name."""
 
         async def discovery(_):
             paths = {"authorization_endpoint": "login", "token_endpoint": "token", "jwks_uri": "k"}

@@ -23,7 +23,7 @@ POLL_S = 2.0
 ALGORITHMS = frozenset(
     {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 )
-"""Asymmetric only: with a shared secret, whoever can read the file could sign a token."""
+"""Asymmetric only: with a shared secret, any reader of the file could sign a token."""
 
 _log = logging.getLogger(__name__)
 
