@@ -17,7 +17,7 @@ from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, viola
 from timeball.bench.harness.worker_process import WorkerPool, WorkerSetup
 from timeball.client import App, Client, Task, Worker, current_execution
 from timeball.client.cli.options import option
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 SIZE, WORKERS, BAD_ONE_IN = 100, 4, 100
 MIN_FILL = 0.8

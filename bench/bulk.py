@@ -15,7 +15,7 @@ from timeball.client import Client, NewJob, Success
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 RUNAWAY, STEADY, IDLE = "runaway", "steady", "idle"
 """The queue to cancel, the one whose lag is measured, and one whose jobs are mixed in."""

@@ -24,15 +24,15 @@ from timeball.bench.harness.console import (
     run_in_directory,
 )
 from timeball.bench.history import history
-from timeball.bench.limits import limits
 from timeball.bench.load.commands import bench
 from timeball.bench.members import members
+from timeball.bench.named_limits import limits
 from timeball.bench.ratios import schedule_apply, workflow
 from timeball.bench.restore import restore
 from timeball.bench.round_trip import round_trip
 from timeball.bench.timetables.trial import timetables
 from timeball.bench.ui.commands import ui
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 __all__ = ["bench", "demo"]
 

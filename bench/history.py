@@ -27,7 +27,7 @@ from timeball.client import Client
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time, waiting_for
+from timeball.cluster.dev.timeouts import in_time, waiting_for
 
 MAX_BACKLOG = 20_000
 COMPLETE_WITHIN_S = 300.0

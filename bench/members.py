@@ -36,7 +36,7 @@ from timeball.client.cli.options import option
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 CHANGES = ("+b", "+c", "+d", "+e", "-a", "+f", "-b", "-c")
 BATCHES_PER_S = 50

@@ -31,7 +31,7 @@ from timeball.client import Client, ExecutionContext, Worker
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_STEPS, NewJob, NewStep
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 FACTOR = 10
 _CONCURRENCY = 500

@@ -15,7 +15,7 @@ from timeball.client import Client
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 PENDING, LOAD = "pending", "load"
 NEW_NODES = ("n1", "n2", "n3", "n4", "n5")

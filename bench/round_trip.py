@@ -20,7 +20,7 @@ from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.runner import Runner, run_timeball, run_trial
 from timeball.client import App, Client, current_execution
 from timeball.client.cli.options import option
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 CHILDREN = 20
 _WARM_UP = 10

@@ -9,7 +9,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from timeball.client import aliases
+from timeball.client.compatibility import import_paths
+from timeball.client.definitions.named_limits import Limit as Limit
 from timeball.client.errors import Conflict as Conflict
 from timeball.client.errors import DuplicateJob as DuplicateJob
 from timeball.client.errors import EventsGone as EventsGone
@@ -31,7 +32,6 @@ from timeball.client.errors import TimeballError as TimeballError
 from timeball.client.errors import TooLarge as TooLarge
 from timeball.client.errors import Unauthenticated as Unauthenticated
 from timeball.client.errors import Unavailable as Unavailable
-from timeball.client.limits import Limit as Limit
 from timeball.client.messages import After as After
 from timeball.client.messages import ApiKeyCreated as ApiKeyCreated
 from timeball.client.messages import ApiKeyRole as ApiKeyRole
@@ -124,6 +124,7 @@ if TYPE_CHECKING:
     from timeball.client.api.current import current_sync_client as current_sync_client
     from timeball.client.api.current import use_client as use_client
     from timeball.client.api.sync_client import SyncClient as SyncClient
+    from timeball.client.definitions.times import ScheduleWarning as ScheduleWarning
     from timeball.client.durable.errors import BlockTimeout as BlockTimeout
     from timeball.client.durable.errors import CheckpointError as CheckpointError
     from timeball.client.durable.errors import CheckpointMismatch as CheckpointMismatch
@@ -143,11 +144,11 @@ if TYPE_CHECKING:
     from timeball.client.handlers.durable_methods import Suspended as Suspended
     from timeball.client.handlers.limit_methods import Acquired as Acquired
     from timeball.client.handlers.limit_methods import SyncAcquired as SyncAcquired
-    from timeball.client.handlers.limits.soft_timeouts import SoftTimeout as SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied as ProcessDied
     from timeball.client.handlers.request_methods import SyncTaskRequest as SyncTaskRequest
     from timeball.client.handlers.request_methods import TaskRequest as TaskRequest
     from timeball.client.handlers.run_hooks import TaskRun as TaskRun
+    from timeball.client.handlers.soft_timeout.delivery import SoftTimeout as SoftTimeout
     from timeball.client.handlers.timeouts import AttemptTimedOut as AttemptTimedOut
     from timeball.client.hooks.enqueue import OutgoingJob as OutgoingJob
     from timeball.client.middleware import CreateMiddleware as CreateMiddleware
@@ -171,7 +172,6 @@ if TYPE_CHECKING:
     from timeball.client.tasks.replies import RequestFailed as RequestFailed
     from timeball.client.tasks.streams import StreamReader as StreamReader
     from timeball.client.tasks.streams import SyncStreamReader as SyncStreamReader
-    from timeball.client.times import ScheduleWarning as ScheduleWarning
     from timeball.client.transport.failover import Backoff as Backoff
     from timeball.client.worker import Worker as Worker
     from timeball.client.worker import WorkerStartError as WorkerStartError
@@ -196,7 +196,7 @@ _LAZY = {
     "ReceiveTimeout",
     "handlers.durable_methods": "BlockingCalls Snooze Suspended",
     "handlers.limit_methods": "Acquired SyncAcquired",
-    "handlers.limits.soft_timeouts": "SoftTimeout",
+    "handlers.soft_timeout.delivery": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",
     "handlers.run_hooks": "TaskRun",
@@ -210,14 +210,14 @@ _LAZY = {
     "UnknownTask task",
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
-    "times": "ScheduleWarning",
+    "definitions.times": "ScheduleWarning",
     "transport.failover": "Backoff",
     "worker": "Worker WorkerStartError on_shutdown on_startup run_worker",
     "workflows": "Step SyncWorkflowRun Workflow WorkflowFailed WorkflowRun",
 }
 """The names that are imported above only for type checkers, by module."""
 
-aliases.import_all(f"{__name__}.messages")
+import_paths.import_all(f"{__name__}.messages")
 
 if not TYPE_CHECKING:  # or type checkers would accept any name
     _imported = [name for name in dir() if name[0].isupper() and name != "TYPE_CHECKING"]

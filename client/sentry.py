@@ -19,15 +19,15 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, NamedTuple
 
+from timeball.client.definitions.headers import SENTRY_HEADERS, headers_in, is_call
+from timeball.client.definitions.sensitive import Masker, masked_payload
 from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import RemoteError, original_error
 from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.handlers.run_hooks import OBSERVED, OBSERVERS
 from timeball.client.handlers.timeouts import AttemptTimedOut
-from timeball.client.headers import SENTRY_HEADERS, headers_in, is_call
 from timeball.client.hooks.enqueue import PROPAGATORS
-from timeball.client.sensitive import Masker, masked_payload
 
 try:
     import sentry_sdk

@@ -126,7 +126,7 @@ class _ViewFailures(logging.Handler):
 @pytest.fixture(autouse=True)
 def view_failures() -> Iterator[list[str]]:
     """A node survives a derived view that fails, but a test does not, unless it clears this."""
-    handler, logger = _ViewFailures(), logging.getLogger("timeball.cluster.derived")
+    handler, logger = _ViewFailures(), logging.getLogger("timeball.cluster.derived.failures")
     logger.addHandler(handler)
     yield handler.logged
     logger.removeHandler(handler)

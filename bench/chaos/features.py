@@ -26,7 +26,7 @@ from timeball.client.messages.notifications import (
     NotificationCondition,
     NotificationJob,
 )
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 PAUSE_S = 1.0
 TIMEOUT_MS = 60_000

@@ -40,7 +40,7 @@ from timeball.client.messages import (
     Schedule,
     Success,
 )
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 SUBMITTERS = 4
 WORKERS = 3

@@ -25,7 +25,7 @@ from timeball.bench.verify.checkers import Finding, check
 from timeball.bench.verify.history import wall_clock_us
 from timeball.bench.verify.run import Run
 from timeball.client.messages import FoundExecution
-from timeball.cluster.dev.time_limits import WaitTimedOut
+from timeball.cluster.dev.timeouts import WaitTimedOut
 
 LIMITS = {"keep_finished": 200, "keep_dead": 2}
 """Memory keeps little, so that most reads and searches need the archive."""

@@ -32,7 +32,7 @@ from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import FinalState, NodeLoggedError, history_files, read_history
 from timeball.bench.verify.run import Run
 from timeball.client import Client, NotFound, TimeballError
-from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
+from timeball.cluster.dev.timeouts import WaitTimedOut, in_time
 
 IDLE_S = 60.0
 """How long the last executions may take after all faults are healed, unless memory is full."""

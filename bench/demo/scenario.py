@@ -17,7 +17,7 @@ from timeball.bench.verify.history import Delivered, HandlerStarted, ReportAnswe
 from timeball.client.api.base import wall_ms
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import WaitTimedOut, waiting_for
+from timeball.cluster.dev.timeouts import WaitTimedOut, waiting_for
 
 WORKERS = 3
 LEASE_MS = 2_000

@@ -22,7 +22,7 @@ from timeball.bench.harness.runner import STEP_LIMIT_S, Report, Runner, run_tria
 from timeball.client import Client, Discard, Worker, current_execution, task
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 STEPS = 10
 SLEEP_S = 2

@@ -28,7 +28,7 @@ from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.run import grouped
 from timeball.client import Client, TaskFailed
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 WORKERS = 2
 ORDERS_PER_S = 50

@@ -28,7 +28,7 @@ from timeball.client import (
     task,
     use_client,
 )
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 SENDERS = 20
 KEYS = 40

@@ -15,7 +15,7 @@ from timeball.bench.harness.console import WorkloadFailed
 from timeball.bench.harness.probes import memory_cap, read_peak_mib, take_snapshot
 from timeball.bench.harness.runner import temporary_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 _LIMIT_S: Final = 300.0
 _RESTART_S: Final = 60.0

@@ -17,7 +17,7 @@ from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scra
 from timeball.bench.harness.runner import temporary_cluster
 from timeball.client.api.base import wall_ms
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0

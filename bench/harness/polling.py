@@ -22,7 +22,7 @@ from timeball.bench.verify.history import (
 from timeball.client import Client, TimeballError
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 POLL_S = 0.02
 """How often a condition is checked."""

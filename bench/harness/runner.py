@@ -20,7 +20,7 @@ from timeball.bench.harness.worker_process import Work, WorkerPool, WorkerSetup
 from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 STEP_LIMIT_S = 900.0
 """How long one step of a benchmark may take, such as filling a cluster."""

@@ -15,12 +15,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from timeball.bench.harness.console import (
-    EXIT_BROKEN,
-    Show,
-    progress_printer,
-    run_in_directory,
-)
+from timeball.bench.harness.console import EXIT_BROKEN, Show, progress_printer, run_in_directory
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed

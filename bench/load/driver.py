@@ -42,7 +42,7 @@ from timeball.bench.load.records import SubmitterRecord, WorkerRecord
 from timeball.client.api.base import wall_ms
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time, waiting_for
+from timeball.cluster.dev.timeouts import in_time, waiting_for
 
 LOOK_S = 0.05
 REQUEST_S = 5.0

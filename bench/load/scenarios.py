@@ -25,7 +25,7 @@ from timeball.bench.load.results import (
     worker_figures,
 )
 from timeball.client.messages import MAX_BATCH, LimitUse, NewJob, RateLimit
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 QUEUE = "bench"
 LATER_QUEUE = "later"

@@ -26,7 +26,7 @@ from timeball.client import Client
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After, Cron, Failure, NewJob, NewStep, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page

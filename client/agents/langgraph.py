@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from timeball.client.agents import calls, retries
-from timeball.client.agents.limits import Limits, ModelLimits
+from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.handlers.threads import HANDLER_THREADS

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 from timeball.client.agents import calls, retries
-from timeball.client.agents.limits import Limits, ModelLimits
+from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.handlers.context import NonRetryable, current_execution
 
 try:

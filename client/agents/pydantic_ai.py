@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar
 
 from timeball.client.agents import calls, retries
-from timeball.client.agents.limits import Limits, ModelLimits
+from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
 from timeball.client.handlers.context import NonRetryable, current_execution
 

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient
+from timeball.client.definitions.times import Time
 from timeball.client.messages import Consistency
-from timeball.client.times import Time
 
 
 class AuditCalls(BaseClient):

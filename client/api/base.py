@@ -16,10 +16,10 @@ from urllib.parse import quote
 
 from timeball.client import messages
 from timeball.client.api.connection import ConnectionSettings
+from timeball.client.compatibility.older_servers import comparing_headers, explain_newer_options
+from timeball.client.definitions.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
-from timeball.client.older_servers import comparing_headers, explain_newer_options
-from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
 from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.api.base import paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls, search_parameters
+from timeball.client.definitions.times import Time, instant
 from timeball.client.messages import BulkAction, BulkFilterState, BulkKind, BulkPreview, Consistency
-from timeball.client.times import Time, instant
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _WAIT_MS = 1_000

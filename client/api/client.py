@@ -27,7 +27,7 @@ from timeball.client.api.create_middleware import (
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
-from timeball.client.api.limits import LimitCalls
+from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
 from timeball.client.api.tasks import TaskCalls
@@ -35,11 +35,11 @@ from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
+from timeball.client.definitions.headers import ignoring_headers
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
-from timeball.client.headers import ignoring_headers
 from timeball.client.messages import After, At, NewJob
-from timeball.client.running import WATCH
-from timeball.client.times import Duration, duration_ms
+from timeball.client.runtime.running import WATCH
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (

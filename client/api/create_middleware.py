@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.running import ON_CHANGE, calling_execution
+from timeball.client.runtime.running import ON_CHANGE, calling_execution
 
 Given = TypeVar("Given")
 Made = TypeVar("Made")

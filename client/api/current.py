@@ -27,9 +27,9 @@ from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, r
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, shared_pair
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django_project import backend_options
+from timeball.client.definitions.times import Duration
 from timeball.client.messages.durations import either
-from timeball.client.times import Duration
+from timeball.client.runtime.django_project import backend_options
 
 _VARIABLES = (
     connection.URLS_VARIABLE,

@@ -10,10 +10,10 @@ from timeball.client import messages
 from timeball.client.api.base import log_warnings, paginate
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
+from timeball.client.compatibility.older_servers import needing_durable_tasks
+from timeball.client.definitions.times import Time, instant
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
-from timeball.client.older_servers import needing_durable_tasks
-from timeball.client.times import Time, instant
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
 
 

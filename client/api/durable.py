@@ -14,11 +14,11 @@ from timeball.client.api.base import log_warnings, segment
 from timeball.client.api.create_middleware import chain, replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
+from timeball.client.compatibility.older_servers import needing_durable_tasks
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
-from timeball.client.older_servers import needing_durable_tasks
-from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
 from timeball.client.transport.sse import NOT_ENDED, follow_stream
 

@@ -11,10 +11,10 @@ from timeball.client import messages
 from timeball.client.api.base import JOB_ID, job_id_of, read_call, segment
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.api.stored_values import StoreCalls
+from timeball.client.compatibility.older_servers import needing_durable_tasks
+from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
-from timeball.client.older_servers import needing_durable_tasks
-from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import HttpCall, encode_request, pausing
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from timeball.client import celery_names
-from timeball.client.limits import as_limits
+from timeball.client.definitions import celery_names
+from timeball.client.definitions.named_limits import as_limits
 from timeball.client.messages import Debounce, Duration, Idempotency, NewJob, Retry, Schedule, Time
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion

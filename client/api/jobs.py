@@ -11,8 +11,8 @@ from timeball.client import messages
 from timeball.client.api.base import job_segment, segment
 from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.definitions.times import Duration, Time
 from timeball.client.messages import Consistency
-from timeball.client.times import Duration, Time
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 

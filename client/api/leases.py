@@ -10,7 +10,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
-from timeball.client.times import Duration, duration_ms
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.transport.flow import (
     HttpCall,
     Lane,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.definitions.times import Duration, duration_ms, normalized
 from timeball.client.messages import Consistency, NotificationCondition, NotificationJob
-from timeball.client.times import Duration, duration_ms, normalized
 from timeball.client.transport.flow import HttpCall, encode_request
 
 _RULES = "/v1/notification-rules"

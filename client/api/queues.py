@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.definitions.times import caller_level
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
-from timeball.client.times import caller_level
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _WARNINGS = {

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from timeball.client import errors, messages
 from timeball.client.api.base import BaseClient, read_call
 from timeball.client.api.connection import is_local
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     MAX_STORED_BYTES,
@@ -40,7 +41,6 @@ from timeball.client.store.access import (
 from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, open_store
 from timeball.client.store.references import Extraction, needs_store
 from timeball.client.store.sweep import StoreCleaned, Sweep
-from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, Lane, encode, encode_request, pausing
 
 log = logging.getLogger("timeball.client")

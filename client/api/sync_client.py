@@ -26,8 +26,8 @@ from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
-from timeball.client.running import Watch, watch_for_call, watching
-from timeball.client.times import Duration
+from timeball.client.definitions.times import Duration
+from timeball.client.runtime.running import Watch, watch_for_call, watching
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
 

@@ -8,14 +8,15 @@ from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
 
-from timeball.client import messages, older_servers
+from timeball.client import messages
 from timeball.client.api.base import job_segment, segment
 from timeball.client.api.create_middleware import replayable
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
+from timeball.client.compatibility import older_servers
+from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
-from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 from timeball.client.transport.http import AsyncTransport
 

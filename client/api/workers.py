@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Sequence
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, read_call, segment
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import Consistency
-from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import HttpCall, encode_request
 
 

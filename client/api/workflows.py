@@ -12,11 +12,11 @@ from timeball.client import messages
 from timeball.client.api.base import log_warnings, paginate, segment
 from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.definitions.headers import has_context
+from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
 from timeball.client.store.references import movable_bytes
-from timeball.client.times import Duration
 from timeball.client.transport.flow import HttpCall, encode_request
 
 

@@ -25,7 +25,7 @@ _BUILT_IN = {
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",
-    "limits": "commands.limits",
+    "limits": "commands.named_limits",
     "notify": "commands.notify",
     "outbox": "commands.outbox",
     "queue": "commands.queues",

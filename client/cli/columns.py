@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from timeball.client.logs import printable
+from timeball.client.runtime.logs import printable
 
 EMPTY_CELL = "-"
 GAP = "  "

@@ -17,9 +17,9 @@ from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, par
 from timeball.client.cli import output
 from timeball.client.cli.options import Decorator, combined, flag, option, option_group, repeatable
 from timeball.client.cli.options.types import Milliseconds
+from timeball.client.definitions.times import ScheduleWarning
 from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
-from timeball.client.times import ScheduleWarning
 
 T = TypeVar("T")
 

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.options import flag
+from timeball.client.definitions.headers import headers_in, is_call
+from timeball.client.definitions.sensitive import arguments_in, masked_payload
 from timeball.client.errors import NotFound, TimeballError
-from timeball.client.headers import headers_in, is_call
 from timeball.client.messages import (
     AttemptView,
     ExecutionView,
@@ -25,7 +26,6 @@ from timeball.client.messages import (
     Wait,
     WaitKind,
 )
-from timeball.client.sensitive import arguments_in, masked_payload
 
 View = TypeVar("View", JobView, ScheduleView, FoundExecution)
 _BAR_WIDTH = 10

@@ -15,8 +15,8 @@ import msgspec
 
 from timeball.client.cli.execution_views import attempts_begun
 from timeball.client.cli.output import compact
-from timeball.client.logs import printable
 from timeball.client.messages import FoundExecution
+from timeball.client.runtime.logs import printable
 
 CSV_COLUMNS = (
     *("execution_id", "job_id", "state", "nominal_at", "due_at", "finished_at", "attempts"),

@@ -14,7 +14,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import combined, option
 from timeball.client.errors import TimeballError
-from timeball.client.logs import printable
+from timeball.client.runtime.logs import printable
 
 job_selector = combined(
     click.argument("job_id", required=False),

@@ -12,8 +12,8 @@ import click
 import msgspec
 
 from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, fit
-from timeball.client.logs import printable
 from timeball.client.messages import SMALL_VALUE_BYTES, describe_reference, is_reference
+from timeball.client.runtime.logs import printable
 
 T = TypeVar("T")
 _ABRIDGED_CHARACTERS = 1_000

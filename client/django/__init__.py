@@ -9,7 +9,7 @@ Needs the `django` extra; see docs/guides/django.md.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from timeball.client.django.limits import limited
+from timeball.client.django.named_limits import limited
 
 if TYPE_CHECKING:
     from timeball.client.django.backend import TimeballBackend

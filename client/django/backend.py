@@ -22,10 +22,11 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
-from timeball.client.django.limits import limits_of
+from timeball.client.django.named_limits import limits_of
 from timeball.client.django.tasks_api import backends, base, exceptions, signals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import OutgoingCall, prepare
@@ -37,7 +38,6 @@ from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.validation import check_size
 from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope, Task
-from timeball.client.times import duration_ms, normalized
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
 _OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "WAIT_FOR_WORKER_MS", "ENQUEUE_ON_COMMIT")

@@ -14,7 +14,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 
 from timeball.client.django.jobs import DjangoTask
-from timeball.client.django.limits import declared_limits
+from timeball.client.django.named_limits import declared_limits
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import Parameters
 

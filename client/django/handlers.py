@@ -11,6 +11,7 @@ from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.times import duration_ms
 from timeball.client.django import jobs
 from timeball.client.django.declarations import DeclaredDjangoTask, parameters_of
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
@@ -34,7 +35,6 @@ from timeball.client.handlers.outcomes import (
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView, Retry, is_reference
 from timeball.client.tasks import Task
 from timeball.client.tasks.fit import Fit
-from timeball.client.times import duration_ms
 
 
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:

@@ -1,6 +1,6 @@
 """`DurableRun`: the durable calls of one lease, as its handler and its worker use them.
 
-This module checks where and how a call is made, and decides how the run ends. `performer` stores,
+This module checks where and how a call is made, and decides how the run ends. `call_runner` stores,
 replays and waits for each call.
 """
 
@@ -16,46 +16,30 @@ from typing import Any, NoReturn, TypeVar
 
 from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
-from timeball.client.durable.acquisitions import AcquireCall, Acquisitions
-from timeball.client.durable.calls import (
-    CALLS,
-    Awaited,
-    DurableCall,
-    ReceiveCall,
-)
-from timeball.client.durable.checkpoint_values import warn_if_sensitive
-from timeball.client.durable.decision import Decision
+from timeball.client.definitions.times import Duration
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.interruptions import CANCELLED, Interruptions
-from timeball.client.durable.introspection import calling_line
-from timeball.client.durable.job_waits import JobWait
-from timeball.client.durable.names import checked_name
-from timeball.client.durable.new_changes import stop_if_unreached
-from timeball.client.durable.performer import Performer
-from timeball.client.durable.raised import (
-    Raised,
-)
-from timeball.client.durable.requests import REQUEST_CALLS, ask
-from timeball.client.durable.table import CheckpointTable, copied
-from timeball.client.durable.time_limits import TimeLimit
-from timeball.client.durable.waits import FULL_QUEUE_MS, Waits
-from timeball.client.durable.writers import Writer, writer_over
+from timeball.client.durable.methods.acquisitions import AcquireCall, Acquisitions
+from timeball.client.durable.methods.call_runner import CallRunner
+from timeball.client.durable.methods.job_waits import JobWait
+from timeball.client.durable.methods.new_changes import stop_if_unreached
+from timeball.client.durable.methods.requests import REQUEST_CALLS, ask
+from timeball.client.durable.observed.introspection import calling_line
+from timeball.client.durable.record.calls import CALLS, Awaited, DurableCall, ReceiveCall
+from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
+from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.names import checked_name
+from timeball.client.durable.record.raised import Raised
+from timeball.client.durable.record.table import CheckpointTable, copied
+from timeball.client.durable.record.writers import Writer, writer_over
+from timeball.client.durable.replay.interruptions import CANCELLED, Interruptions
+from timeball.client.durable.replay.time_limits import TimeLimit
+from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.context import (
-    ExecutionCancelled,
-    ExecutionContext,
-    masker_of,
-)
-from timeball.client.handlers.durable_methods import (
-    COLLECTING,
-    INSIDE,
-    Snooze,
-    Suspended,
-)
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, masker_of
+from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Snooze, Suspended
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.messages import RESTART_CHECKPOINT, Suspension
-from timeball.client.times import Duration
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
 
@@ -92,7 +76,7 @@ class DurableRun:
         delivered = context.delivery.durable
         self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._unawaited: dict[str, None] = {}
-        self._performer = Performer(
+        self._call_runner = CallRunner(
             self, writer, context, decision, self._table, self._interruptions, self._waits
         )
 
@@ -102,15 +86,15 @@ class DurableRun:
         """Make a call. Return its outcome with `blocking`, and else a coroutine."""
         name = checked_name(name)
         self.refuse_in_checkpoint(f"{method} {name!r}")
-        self._performer.limits.raise_if_left_behind(_CALLS[method].kind)
+        self._call_runner.limits.raise_if_left_behind(_CALLS[method].kind)
         call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
         call.pinned_to = self._pinned_to
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)
-        self._performer.admit(call, blocking)
+        self._call_runner.admit(call, blocking)
         if blocking:
-            return run_sync(self._performer.perform(call, blocking))
+            return run_sync(self._call_runner.perform(call, blocking))
         self._unawaited[call.name] = None
         return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name), call)
 
@@ -128,18 +112,18 @@ class DurableRun:
         for name in names[not blocking :]:  # one stays, in case `first` is never awaited
             self._unawaited.pop(name, None)
         if blocking:
-            return run_sync(self._performer.first(calls, blocking))
+            return run_sync(self._call_runner.first(calls, blocking))
 
         def start() -> Coroutine[Any, Any, Any]:
             self._unawaited.pop(names[0], None)
-            return self._performer.first(calls, blocking)
+            return self._call_runner.first(calls, blocking)
 
         return Awaited(start, partial(self._forgotten, names[0]))
 
     @property
     def acquisitions(self) -> Acquisitions:
         """The calls that use named limits."""
-        return self._performer.acquisitions
+        return self._call_runner.acquisitions
 
     def patched(self, name: str, blocking: bool) -> Any:
         """Return whether the run takes a patch with `blocking`, and else a coroutine."""
@@ -148,7 +132,7 @@ class DurableRun:
         if not blocking:
             self._check_form("patched", blocking)
         try:
-            answer = self._performer.patches.answer(name, calling_line(2))
+            answer = self._call_runner.patches.answer(name, calling_line(2))
         except CheckpointError as error:
             self._decision.fail(error)
         if blocking:
@@ -173,7 +157,7 @@ class DurableRun:
     def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
         """Return the context manager of a stored time limit."""
         self.refuse_in_checkpoint(f"timeout {checked_name(name)!r}")
-        return TimeLimit(self._performer.limits, checked_name(name), duration)
+        return TimeLimit(self._call_runner.limits, checked_name(name), duration)
 
     def _check_form(self, method: str, blocking: bool) -> None:
         loop = current_loop()
@@ -194,37 +178,37 @@ class DurableRun:
         """Return if the task may make an enqueue or another change that is not in its log."""
         if not (self._decision.is_made or self._decision.has_ended):
             await stop_if_unreached(
-                self._context, self._performer.limits, self._performer.cleanup, blocking
+                self._context, self._call_runner.limits, self._call_runner.cleanup, blocking
             )
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
-        self._performer.errors.used_keys.add(name)
+        self._call_runner.errors.used_keys.add(name)
         return self._table.key_of(name)
 
     def restart(self, value: Any, value_type: Any) -> NoReturn:
         """Suspend, to run again in a new generation."""
         self.refuse_in_checkpoint("restart")
         self._decision.raise_if_made()
-        if self._performer.cleanup.is_due:
-            self._performer.cleanup.raise_now(current_loop() is None)
+        if self._call_runner.cleanup.is_due:
+            self._call_runner.cleanup.raise_now(current_loop() is None)
         if self._waits.has_unfinished_calls or self._unawaited:
             self._decision.fail(
                 "restart would drop durable calls that have not finished; await them first"
             )
-        if self._performer.has_closed_inbox:
+        if self._call_runner.has_closed_inbox:
             self._decision.fail("restart follows a close_inbox that has succeeded; return instead")
         if self._context.follow_ups is not None:
             self._decision.fail(
                 "restart would drop follow-ups, which need a success; use call instead"
             )
-        self._performer.refuse_other_path()
+        self._call_runner.refuse_other_path()
         try:
             stored = encode_message(value, value_type)
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
-        self._interruptions.queue_withdrawals(self._performer.limits.made)
+        self._interruptions.queue_withdrawals(self._call_runner.limits.made)
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 
@@ -238,9 +222,9 @@ class DurableRun:
 
     def expect(self, snooze: Snooze) -> None:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
-        if self._performer.cleanup.is_due and not self._performer.cleanup.has_begun:
-            self._performer.cleanup.raise_now(current_loop() is None)
-        snooze.delay_ms = self._performer.limits.before_snooze(snooze.delay_ms)
+        if self._call_runner.cleanup.is_due and not self._call_runner.cleanup.has_begun:
+            self._call_runner.cleanup.raise_now(current_loop() is None)
+        snooze.delay_ms = self._call_runner.limits.before_snooze(snooze.delay_ms)
         self._decision.expect(snooze)
 
     def refuse_in_checkpoint(self, what: str) -> None:
@@ -268,7 +252,7 @@ class DurableRun:
             self._forgotten(name)
         self._end_cleanup()
         self._decision.raise_if_made()
-        self._performer.refuse_other_path()
+        self._call_runner.refuse_other_path()
 
     def fire(self, timer: Any, action: Callable[[], object]) -> None:
         """Run the callback of one of the handler's timers."""
@@ -277,7 +261,7 @@ class DurableRun:
     def stop_replay(self, task: asyncio.Task[Any]) -> None:
         """Cancel the handler of a clean-up where it is, unless it is cleaning up already."""
         if not (self._decision.has_ended or self._decision.is_made):
-            self._performer.cleanup.cancel_early(task)
+            self._call_runner.cleanup.cancel_early(task)
 
     async def drain(self, outcome: object) -> None:
         """Let the checkpoints and items that the handler has left in flight be stored."""
@@ -305,7 +289,7 @@ class DurableRun:
         ):
             self._end_cleanup()
         if self.suspension is None:
-            if futile := self._performer.raised.futile_retry(outcome):
+            if futile := self._call_runner.raised.futile_retry(outcome):
                 return futile
             is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
             error = self._decision.error
@@ -315,7 +299,7 @@ class DurableRun:
         if isinstance(outcome, Exception) and not isinstance(original_error(outcome), expected):
             trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
-        self._performer.raised = Raised(self._context)
+        self._call_runner.raised = Raised(self._context)
         return Suspended()
 
     async def _return_messages(self, blocking: bool) -> None:
@@ -329,20 +313,20 @@ class DurableRun:
                     self._decision.suspend(restart, later)
 
     def _end_cleanup(self) -> None:
-        if self._performer.cleanup.has_begun and not self._context.is_interrupted:
+        if self._call_runner.cleanup.has_begun and not self._context.is_interrupted:
             self.suspend(self._decision.report(cleaned_up=True))
 
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
         self._interruptions.rewind()
-        self._performer.begin()
+        self._call_runner.begin()
         self._table.streams.rewind()
         self._waits.turns.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
     def _awaited(self, call: DurableCall) -> Coroutine[Any, Any, Any]:
         self._unawaited.pop(call.name, None)
-        return self._performer.perform(call, False)
+        return self._call_runner.perform(call, False)
 
     def _forgotten(self, name: str) -> None:
         if name in self._unawaited:

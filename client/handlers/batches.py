@@ -14,13 +14,13 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.definitions.headers import headers_in
+from timeball.client.definitions.sensitive import arguments_in, names_in
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.outcomes import Failed, RemoteError, encode_result, failed
-from timeball.client.headers import headers_in
 from timeball.client.messages import Delivery
-from timeball.client.sensitive import arguments_in, names_in
 from timeball.client.workflows.follow_ups import EncodedFollowUps, FollowUps
 
 T = TypeVar("T")

@@ -18,17 +18,17 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.definitions.headers import headers_in, is_reserved
+from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Durable, DurableMethods
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
-from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
-from timeball.client.running import EXECUTION
-from timeball.client.sensitive import Masker, arguments_in, names_in
-from timeball.client.times import Duration, duration_ms
+from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
 from timeball.client.workflows.steps import Steps
 

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
+from timeball.client.definitions.times import Duration, ScheduleWarning, caller_level, duration_ms
 from timeball.client.handlers.limit_methods import BlockingLimitCalls, LimitCalls, RunLimits
 from timeball.client.handlers.request_methods import BlockingRequestCalls, RequestMethods
 from timeball.client.messages import MAX_DELAY_MS, Delivery, JobCreated, NewJob, Suspension
 from timeball.client.messages.durations import either
-from timeball.client.running import EXECUTION
-from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
+from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
 
 LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})

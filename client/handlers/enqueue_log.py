@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, get_origin, get_type_hints
 import msgspec
 
 from timeball.client.api.create_middleware import REPLAYABLE, Send
+from timeball.client.definitions.named_limits import name_and_key
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
-from timeball.client.limits import name_and_key
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
-from timeball.client.running import calling_execution
+from timeball.client.runtime.running import calling_execution
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import hash_of, hash_of_job, inputs_of_job
 from timeball.client.values.value_types import encode_message

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import Any, Protocol, Self
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.limits import AnyLimit
+from timeball.client.definitions.named_limits import AnyLimit
 
 
 class Share(Protocol):

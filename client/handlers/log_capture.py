@@ -22,10 +22,10 @@ from contextlib import suppress
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import Any
 
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
 from timeball.client.handlers.outcomes import mask_traceback
-from timeball.client.logs import STANDARD_FIELDS, as_pairs, extra_of
-from timeball.client.sensitive import Masker
+from timeball.client.runtime.logs import STANDARD_FIELDS, as_pairs, extra_of
 
 _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
 """Modules whose handlers emit what `format` returns. Any other `emit` might mask part of it."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from timeball.client.api.sync_client import invoke
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import InvalidRequest, LeaseLost, TimeballError, TooLarge
 from timeball.client.handlers.context import (
     NON_RETRYABLE_MARK,
@@ -31,7 +32,6 @@ from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     MAX_STORED_BYTES,
 )
-from timeball.client.sensitive import Masker
 from timeball.client.store.references import escaped
 from timeball.client.transport.flow import encode_request
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from timeball.client.api.proxy import ProxyTarget, Request
 from timeball.client.handlers.enqueue_log import SENDS, with_encoded_message
-from timeball.client.running import result_of
+from timeball.client.runtime.running import result_of
 
 
 class ClientCall(NamedTuple):

@@ -56,8 +56,8 @@ from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
-from timeball.client.logs import extra_of
 from timeball.client.messages import Delivery, Suspension
+from timeball.client.runtime.logs import extra_of
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
 PROGRESS_INTERVAL_MS = 250

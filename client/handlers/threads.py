@@ -19,7 +19,7 @@ from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.exits import TICKS
-from timeball.client.running import IN_POOL, ON_CHANGE, calling_execution
+from timeball.client.runtime.running import IN_POOL, ON_CHANGE, calling_execution
 from timeball.client.transport.scopes import current_loop
 
 HANDLER_THREADS: dict[ExecutionContext, Thread] = {}

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.headers import (
+from timeball.client.definitions.headers import (
     TRACE_HEADERS,
     TaskCall,
     checked_headers,
@@ -26,7 +26,7 @@ from timeball.client.headers import (
 )
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import NewJob, Recurring
-from timeball.client.running import EXECUTION
+from timeball.client.runtime.running import EXECUTION
 
 PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
 """Each writes the current trace into a job's headers. The tracing integrations add theirs."""

@@ -21,9 +21,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from typing import Any, Literal, TypeVar
 
-from timeball.client import django_project
 from timeball.client.messages import clip
-from timeball.client.running import EXECUTION
+from timeball.client.runtime import django_project
+from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
 
 Hook = Callable[[Any], object]

@@ -18,7 +18,7 @@ from timeball.client.messages.events import *
 from timeball.client.messages.executions import *
 from timeball.client.messages.job_updates import *
 from timeball.client.messages.jobs import *
-from timeball.client.messages.limits import *
+from timeball.client.messages.named_limits import *
 from timeball.client.messages.notifications import *
 from timeball.client.messages.options import *
 from timeball.client.messages.outbox import *

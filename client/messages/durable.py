@@ -20,7 +20,7 @@ from timeball.client.messages.base import (
     Token,
 )
 from timeball.client.messages.jobs import JobCreated, NewJob
-from timeball.client.messages.limits import LimitUses
+from timeball.client.messages.named_limits import LimitUses
 from timeball.client.messages.options import MAX_TAG
 from timeball.client.messages.requests import MessageId, ReplyError
 from timeball.client.messages.streams import StreamAppend, StreamName

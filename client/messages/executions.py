@@ -15,7 +15,7 @@ from timeball.client.messages.base import (
     ExecutionStateName,
 )
 from timeball.client.messages.jobs import Paused
-from timeball.client.messages.limits import LimitUses, LimitWait
+from timeball.client.messages.named_limits import LimitUses, LimitWait
 
 UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended", "paused"]
 SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]

@@ -27,7 +27,7 @@ from timeball.client.messages.base import (
     Time,
 )
 from timeball.client.messages.durations import PlainDurations
-from timeball.client.messages.limits import LimitUse, LimitWait
+from timeball.client.messages.named_limits import LimitUse, LimitWait
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, Batch, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypedDict
 from msgspec import Meta
 
 from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Duration, Request
-from timeball.client.messages.limits import LimitUses
+from timeball.client.messages.named_limits import LimitUses
 
 MAX_TAG = 64
 MAX_TAGS = 16

@@ -8,14 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import (
-    MAX_BATCH,
-    Answer,
-    JobName,
-    Problem,
-    QueueName,
-    Request,
-)
+from timeball.client.messages.base import MAX_BATCH, Answer, JobName, Problem, QueueName, Request
 from timeball.client.messages.job_updates import FateView, HealthStatus, JobPut, ScheduleHealth
 from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG

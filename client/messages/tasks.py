@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, UnsetType, field, json
 
 from timeball.client.messages.base import MAX_BATCH, Answer, Instant, Key, QueueName, Request
 from timeball.client.messages.jobs import Idempotency, NewJob
-from timeball.client.messages.limits import MAX_JOB_LIMITS, LimitUse, LimitUses
+from timeball.client.messages.named_limits import MAX_JOB_LIMITS, LimitUse, LimitUses
 from timeball.client.messages.options import MAX_TASK_NAME, Tags, TaskName
 from timeball.client.messages.schedules import After, At
 

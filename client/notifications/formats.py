@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from html import escape
 from urllib.parse import quote
 
-from timeball.client.logs import printable
 from timeball.client.messages import Notification, NotificationExample, clip
+from timeball.client.runtime.logs import printable
 
 _MAX_CHAT_MESSAGE = 1_900
 """In UTF-16 code units. Discord has the lowest limit, 2,000, and rewrites the links first."""

@@ -10,6 +10,7 @@ from os import PathLike
 from typing import Any, NamedTuple
 
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import Conflict
 from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
 from timeball.client.messages.durations import either
@@ -17,7 +18,6 @@ from timeball.client.outbox import adapters, table
 from timeball.client.outbox.adapters.base import Database, Engine
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
-from timeball.client.times import Duration, duration_ms
 
 KEEP_SENT_MS = 86_400_000
 _DISCARDED = RowResult("refused", problem=Conflict("an operator discarded the row").problem())

@@ -9,8 +9,8 @@ import msgspec
 from timeball.client import errors
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import RowResult, ScheduleChange
-from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.adapters.base import Borrowed, Link
 from timeball.client.outbox.sender import Sender
 from timeball.client.outbox.table import NewRow, OutboxTable

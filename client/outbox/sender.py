@@ -12,8 +12,8 @@ import msgspec
 
 from timeball.client import errors
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.messages import MAX_BODY_BYTES, SMALL_VALUE_BYTES, RowResult
-from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.table import BATCH, NewRow, OutboxTable, StoredRow
 from timeball.client.store.access import StoreUnavailable
 from timeball.client.transport.flow import Parts

@@ -6,7 +6,6 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 
-from timeball.client import running
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
@@ -16,6 +15,7 @@ from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, Unsent
 from timeball.client.outbox.sender import Sender, log
 from timeball.client.outbox.table import OutboxTable, StoredRow, now_ms
+from timeball.client.runtime import running
 from timeball.client.transport import guards
 from timeball.client.transport.http import HttpTransport
 

@@ -21,6 +21,7 @@ from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import JobCreated, JobsCreated, MessageSent, WorkflowCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database
@@ -38,7 +39,6 @@ from timeball.client.outbox.waiting import (
     uses_network,
     wait_for_row,
 )
-from timeball.client.times import duration_ms
 from timeball.client.transport.flow import Send, Steps
 
 T = TypeVar("T")

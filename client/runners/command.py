@@ -23,8 +23,9 @@ from contextlib import closing
 from typing import Any
 
 from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIABLE
-from timeball.client.durable.script_calls import ScriptCalls
-from timeball.client.durable.script_channel import CHANNEL_VARIABLE, address_of
+from timeball.client.definitions.times import Duration, duration_ms
+from timeball.client.durable.methods.script_calls import ScriptCalls
+from timeball.client.durable.methods.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.handlers.process_tree import signal_name
 from timeball.client.runners.attempt import (
@@ -36,7 +37,6 @@ from timeball.client.runners.attempt import (
     tail_text,
 )
 from timeball.client.runners.process_group import ProcessGroup
-from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Self
 from yarl import URL
 
 from timeball.client.api.base import loop_ms, wall_ms
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.runners.attempt import (
     MAX_OUTPUT_BYTES,
@@ -34,7 +35,6 @@ from timeball.client.runners.http_status import (
     retry_after,
     snooze_of,
 )
-from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.tls import verifying_context
 
 if TYPE_CHECKING:

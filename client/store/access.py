@@ -21,7 +21,7 @@ from functools import cached_property
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from timeball.client.errors import Unavailable
-from timeball.client.running import WATCH
+from timeball.client.runtime.running import WATCH
 from timeball.client.store.objects import Store
 from timeball.client.transport.flow import Policy
 from timeball.client.transport.scopes import PerProcess

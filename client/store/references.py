@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
-from timeball.client.headers import is_call
+from timeball.client.definitions.headers import is_call
 from timeball.client.messages import (
     MAX_PAYLOAD_BYTES,
     SMALL_VALUE_BYTES,

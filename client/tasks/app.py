@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import job_fields
+from timeball.client.definitions.times import caller_level
 from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
@@ -28,10 +29,9 @@ from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
-from timeball.client.tasks.limits import LimitMethods
+from timeball.client.tasks.named_limits import LimitMethods
 from timeball.client.tasks.options import RunSettings, TaskDefaults, TaskKeywords
 from timeball.client.tasks.queues import QueueMethods
-from timeball.client.times import caller_level
 from timeball.client.values import codecs
 from timeball.client.values.annotations import signature_of
 

@@ -17,11 +17,11 @@ from typing import Any, Unpack, get_origin
 import msgspec
 from msgspec import UNSET
 
-from timeball.client import celery_names
+from timeball.client.definitions import celery_names
+from timeball.client.definitions.sensitive import MASK, Masker
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_STORED_BYTES
 from timeball.client.messages.validation import explain, suggestion
-from timeball.client.sensitive import MASK, Masker
 from timeball.client.values import surrogates
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import (

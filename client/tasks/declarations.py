@@ -9,8 +9,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.definitions.named_limits import Limit, as_limits
+from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
-from timeball.client.limits import Limit, as_limits
 from timeball.client.messages import (
     MAX_TASK_BYTES,
     MAX_TASK_NAME,
@@ -26,7 +27,6 @@ from timeball.client.messages.validation import validated
 from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.schemas import schema_of
-from timeball.client.times import normalized
 from timeball.client.transport.flow import encode_request
 
 _MAX_DESCRIPTION = 2_000

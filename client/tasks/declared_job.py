@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
+from timeball.client.compatibility.older_servers import lacks_route
+from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import (
     DeclarationResult,
@@ -26,9 +28,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.schedule_list import app_module
 from timeball.client.messages.schedules import UNSTATED_OVERLAP
-from timeball.client.older_servers import lacks_route
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request
 
 S = TypeVar("S")

@@ -7,12 +7,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
+from timeball.client.definitions.times import Duration
 from timeball.client.handlers.executors import RunIn
-from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.handlers.task_policy import RetryOn
 from timeball.client.messages.durations import either
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.options import TaskKeywords, TaskOptions
-from timeball.client.times import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R")

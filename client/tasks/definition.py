@@ -12,14 +12,14 @@ from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
-from timeball.client.celery_names import TASK_ATTRIBUTES, explain_attributes
-from timeball.client.destination import refuse_other_use, wait_limit
+from timeball.client.definitions.celery_names import TASK_ATTRIBUTES, explain_attributes
+from timeball.client.definitions.headers import checked_headers
+from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.handlers.context import ExecutionContext, mark_sensitive
 from timeball.client.handlers.executors import RunIn, handling, is_async
-from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
 from timeball.client.handlers.run_hooks import HookMethods, run_async, run_plain
-from timeball.client.headers import checked_headers
+from timeball.client.handlers.task_policy import RetryOn, TaskPolicy
 from timeball.client.hooks.enqueue import (
     OutgoingCall,
     create_prepared,
@@ -28,6 +28,7 @@ from timeball.client.hooks.enqueue import (
 )
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, ExecutionView, NewJob, NewStep, Recurring
+from timeball.client.outbox.destination import refuse_other_use, wait_limit
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
@@ -40,7 +41,7 @@ from timeball.client.tasks.declared_job import (
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.fit import Fit
-from timeball.client.tasks.limits import check_limits, limits_of_call, with_call_limits
+from timeball.client.tasks.named_limits import check_limits, limits_of_call, with_call_limits
 from timeball.client.tasks.options import (
     CALL_ONLY,
     DECORATOR_ONLY,
@@ -68,7 +69,6 @@ from timeball.client.tasks.step_arguments import (
     read_parents,
     read_parents_blocking,
 )
-from timeball.client.times import Duration
 from timeball.client.transport import guards
 from timeball.client.workflows.steps import INPUTS, Step, take_outputs
 
@@ -136,9 +136,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         checked = checked_options(options or {}, self.name, DECORATOR_ONLY, app)
         self.options = cast("Options", checked)
         check_schedule(self.options.get("schedule"), self.name)
-        self._limits: TaskLimits | None = None
+        self._limits: TaskPolicy | None = None
         if retry_on is not None or soft_timeout_ms is not None:
-            self._limits = TaskLimits(self.name, retry_on, soft_timeout_ms)
+            self._limits = TaskPolicy(self.name, retry_on, soft_timeout_ms)
             if (
                 timeout_ms := self._limits.hard_timeout(self.options.get("timeout_ms"))
             ) is not None:

@@ -6,13 +6,13 @@ from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from timeball.client import destination
 from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.times import Duration
 from timeball.client.hooks.enqueue import OutgoingCall, send_prepared
 from timeball.client.messages import NewJob, Recurring
+from timeball.client.outbox import destination
 from timeball.client.tasks.app_middleware import around_create
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
-from timeball.client.times import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.client.headers import TaskCall
+from timeball.client.definitions.headers import TaskCall
 from timeball.client.messages.validation import explain
 from timeball.client.tasks.arguments import InvalidArguments, TypeHint
 

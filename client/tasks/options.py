@@ -12,15 +12,15 @@ from operator import getitem
 from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
+from timeball.client.definitions.times import Duration, ScheduleWarning, caller_level
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import LIKELY_SECONDS
 from timeball.client.handlers.executors import RunIn
-from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.handlers.task_policy import RetryOn
 from timeball.client.messages import After, At, Debounce, Every, Retry
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters
-from timeball.client.times import Duration, ScheduleWarning, caller_level
 from timeball.client.workflows.steps import record_aliases
 
 

@@ -25,7 +25,7 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.tasks.limits import with_call_limits
+from timeball.client.tasks.named_limits import with_call_limits
 from timeball.client.tasks.schedules import DeclaredSchedule
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")

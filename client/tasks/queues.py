@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from timeball.client.api.queues import expect_key_limit
-from timeball.client.limits import Limit
+from timeball.client.definitions.named_limits import Limit
+from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.messages import (
     MAX_QUEUE_RATE,
     DeclaredLimit,
@@ -20,8 +21,7 @@ from timeball.client.messages import (
     RateLimit,
 )
 from timeball.client.messages.validation import validated
-from timeball.client.tasks.limits import is_reload
-from timeball.client.times import duration_ms, normalized
+from timeball.client.tasks.named_limits import is_reload
 
 if TYPE_CHECKING:
     from timeball.client.tasks.definition import Task

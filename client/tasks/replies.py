@@ -8,10 +8,10 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.destination import wait_limit
+from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import TYPES_KEY, MessageSent, RequestView
-from timeball.client.running import calling_execution
-from timeball.client.times import duration_ms
+from timeball.client.outbox.destination import wait_limit
+from timeball.client.runtime.running import calling_execution
 from timeball.client.values.value_types import ValueType, decode_message
 from timeball.client.values.value_types import value_type as type_of
 

@@ -24,16 +24,8 @@ from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import replayable
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
-from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
-from timeball.client.destination import (
-    ID_PREFIX,
-    RowPending,
-    RowRefused,
-    Unsent,
-    finding_client,
-    reading_client,
-    wait_limit,
-)
+from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, explain_attributes
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
@@ -46,10 +38,18 @@ from timeball.client.messages import (
     clip,
 )
 from timeball.client.messages.durations import either
-from timeball.client.running import calling_execution
+from timeball.client.outbox.destination import (
+    ID_PREFIX,
+    RowPending,
+    RowRefused,
+    Unsent,
+    finding_client,
+    reading_client,
+    wait_limit,
+)
+from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.replies import Asking, SyncAsking
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
-from timeball.client.times import Duration, duration_ms
 
 _RELAY_WAIT_MS = 100
 

@@ -7,10 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.executors import (
-    HandlerSpec,
-    check_importable,
-)
+from timeball.client.handlers.executors import HandlerSpec, check_importable
 from timeball.client.messages import (
     MAX_CLAIMED_TASKS,
     MAX_TASK_NAME,

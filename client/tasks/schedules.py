@@ -7,10 +7,10 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
-from timeball.client import django_project
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.times import caller_level, normalized
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.messages import (
@@ -27,6 +27,7 @@ from timeball.client.messages import (
 from timeball.client.messages.schedule_list import MAX_OWNER
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
+from timeball.client.runtime import django_project
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     digest,
@@ -36,7 +37,6 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import warn_if_seconds
-from timeball.client.times import caller_level, normalized
 
 P = ParamSpec("P")
 

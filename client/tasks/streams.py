@@ -8,10 +8,10 @@ from contextlib import aclosing
 from typing import Any, Generic, TypeVar
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.destination import RowPending
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import STREAM_END, Discard, StreamEntry
-from timeball.client.running import watch_for_call, watching
-from timeball.client.times import Duration, duration_ms
+from timeball.client.outbox.destination import RowPending
+from timeball.client.runtime.running import watch_for_call, watching
 from timeball.client.values.value_types import ValueType, decode_message
 
 T = TypeVar("T")

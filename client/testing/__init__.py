@@ -12,7 +12,7 @@ docs/guides/testing-your-jobs.md. All run the server's code, and so need the `se
 This is the only part of the client that imports the server (decision 0020).
 """
 
-from timeball.client import aliases
+from timeball.client.compatibility import import_paths
 from timeball.client.transport.guards import RealClusterForbidden
 
 try:
@@ -42,4 +42,4 @@ __all__ = [
     "forbid_real_clusters",
 ]
 
-aliases.import_all(__name__)
+import_paths.import_all(__name__)

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any, TypeAlias
 
-from timeball.client import django_project
 from timeball.client.messages import QueueDeclarations
+from timeball.client.runtime import django_project
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.tasks.routing import tasks_in

@@ -12,23 +12,19 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from timeball.client import django_project
 from timeball.client.api.base import Environment
 from timeball.client.api.client import Client
+from timeball.client.definitions.times import Duration
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
+from timeball.client.runtime import django_project
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
-from timeball.client.testing.transport import (
-    DirectTransport,
-    VirtualNetwork,
-    blocking_transport,
-)
+from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
 from timeball.client.testing.virtual_time import VirtualTime
-from timeball.client.times import Duration
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import (
     URL,

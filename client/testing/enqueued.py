@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from timeball.client import django_project
-from timeball.client.headers import is_reserved
+from timeball.client.definitions.headers import is_reserved
 from timeball.client.messages import JobView
+from timeball.client.runtime import django_project
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of

@@ -21,13 +21,13 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from timeball.client import django_project
-from timeball.client.durable.branches import mark_as_root, observe_handlers
+from timeball.client.durable.observed.branches import mark_as_root, observe_handlers
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.hooks.registry import run_in_new_loop
 from timeball.client.middleware import HandlerMiddleware, call_through
+from timeball.client.runtime import django_project
 from timeball.client.transport.scopes import current_loop
 
 PlainCall = Callable[[], object]

@@ -19,15 +19,11 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.record.writers import Writer
 from timeball.client.durable.run import DurableRun
-from timeball.client.durable.writers import Writer
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, end_call, halves
-from timeball.client.handlers.context import (
-    ExecutionContext,
-    RetryLater,
-    WorkerAccess,
-)
+from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error

@@ -17,13 +17,13 @@ from typing import Any, Self, TypeVar
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import CURRENT
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
-from timeball.client.times import Duration
 from timeball.client.transport.scopes import current_loop
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import URL

@@ -18,9 +18,9 @@ from urllib.parse import urlencode
 import msgspec
 
 from timeball.client import errors
+from timeball.client.definitions.times import all_normalized, encode_time, normalized
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem, clip
 from timeball.client.messages.validation import explain_encoding
-from timeball.client.times import all_normalized, encode_time, normalized
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from timeball.client import running
+from timeball.client.runtime import running
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
 from timeball.client.transport.failover import FailureKind

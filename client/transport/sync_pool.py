@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from timeball.client.running import SLICE_S, WATCH
+from timeball.client.runtime.running import SLICE_S, WATCH
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     MAX_IDLE_S,

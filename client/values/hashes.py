@@ -24,7 +24,7 @@ from uuid import UUID
 
 import msgspec
 
-from timeball.client.headers import is_call
+from timeball.client.definitions.headers import is_call
 from timeball.client.values.plain import encode_extension
 from timeball.client.values.rewriting import INSIDE
 

@@ -17,8 +17,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from timeball.client.definitions.times import encode_time, standard_class
 from timeball.client.messages import SMALL_VALUE_BYTES, TYPES_KEY, split_result
-from timeball.client.times import encode_time, standard_class
 from timeball.client.values import codecs, numpy_values, pydantic_models, surrogates
 from timeball.client.values.annotations import attributes_of
 from timeball.client.values.codecs import Codec

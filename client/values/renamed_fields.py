@@ -14,7 +14,7 @@ from typing import Any, get_origin
 
 import msgspec
 
-from timeball.client.running import EXECUTION
+from timeball.client.runtime.running import EXECUTION
 from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import attributes_of, fields_of, is_typed_dict, parts
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.queues import refusals, subject_of
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.client.messages import DeclarationResult, TaskDeclarations
-from timeball.client.older_servers import lacks_route
 from timeball.client.tasks import Task
 from timeball.client.tasks.declarations import task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks

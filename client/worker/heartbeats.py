@@ -8,10 +8,10 @@ import logging
 from collections.abc import Callable, Iterator
 
 from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import NewerField, lacks_route
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction, Suspension
-from timeball.client.older_servers import NewerField, lacks_route
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease

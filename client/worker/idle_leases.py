@@ -15,10 +15,10 @@ from contextlib import ExitStack
 
 from msgspec.structs import replace
 
+from timeball.client.compatibility.older_servers import NewerField
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.limits.soft_timeouts import soft_timeout_stopped
+from timeball.client.handlers.soft_timeout.delivery import soft_timeout_stopped
 from timeball.client.messages import CheckpointResult, CheckpointWrite
-from timeball.client.older_servers import NewerField
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.transfers import Seats

@@ -18,12 +18,12 @@ from functools import partial
 from itertools import count
 
 from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
-from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter

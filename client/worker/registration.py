@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import NewerField
 from timeball.client.errors import (
     ACCESS_ERRORS,
     InvalidRequest,
@@ -26,7 +27,6 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue, StoreProblem
-from timeball.client.older_servers import NewerField
 
 log = logging.getLogger("timeball.worker")
 

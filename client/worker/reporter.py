@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.stored_values import holds_values
+from timeball.client.compatibility.older_servers import ReportFallback, lacks_route
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.context import NonRetryable, masker_of
@@ -37,7 +38,6 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
-from timeball.client.older_servers import ReportFallback, lacks_route
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier

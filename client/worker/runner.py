@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
-from timeball.client.durable.branches import mark_as_root
+from timeball.client.durable.observed.branches import mark_as_root
 from timeball.client.durable.run import run_over
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended

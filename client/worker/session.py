@@ -11,16 +11,16 @@ from functools import partial
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import Handover, ProxyTarget, client_proxy
-from timeball.client.durable.batch_writer import CheckpointWriter
-from timeball.client.durable.branches import observe_handlers
+from timeball.client.durable.observed.branches import observe_handlers
+from timeball.client.durable.record.batch_writer import CheckpointWriter
+from timeball.client.durable.record.writers import writer_of
 from timeball.client.durable.run import DurableRun
-from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
-from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
+from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer

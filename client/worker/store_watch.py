@@ -10,6 +10,7 @@ from functools import partial
 
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import MAX_SEARCH_MS, persistently
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError, Unavailable
 from timeball.client.handlers.context import post
 from timeball.client.messages import (
@@ -21,7 +22,6 @@ from timeball.client.messages import (
     StoreUser,
     StoreUses,
 )
-from timeball.client.older_servers import lacks_route
 from timeball.client.store import copies
 from timeball.client.store.access import Limits, StoreUnavailable
 from timeball.client.store.objects import Store, configured_store

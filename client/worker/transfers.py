@@ -17,10 +17,11 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
+from timeball.client.definitions.sensitive import arguments_in
 from timeball.client.errors import TooLarge
 from timeball.client.handlers.context import MASKER_NOTE, ExecutionCancelled, NonRetryable
 from timeball.client.handlers.durable_methods import Snooze
-from timeball.client.handlers.limits.soft_timeouts import soft_timeout_deferred
+from timeball.client.handlers.soft_timeout.delivery import soft_timeout_deferred
 from timeball.client.messages import (
     MAX_LOADED_BYTES,
     CheckpointResult,
@@ -31,7 +32,6 @@ from timeball.client.messages import (
     outage_warning,
     stored_size,
 )
-from timeball.client.sensitive import arguments_in
 from timeball.client.store.references import places_in
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import LOADING_NOTE, Lease

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from functools import partial
 
 from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Hold
-from timeball.client.older_servers import ReportFallback
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import BEATS_PER_LEASE

@@ -29,6 +29,7 @@ from timeball.client.api.current import (
 )
 from timeball.client.api.job_keywords import as_tags
 from timeball.client.api.queues import expect_worker
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
@@ -40,7 +41,6 @@ from timeball.client.outbox.waiting import uses_network
 from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.routing import tasks_in
-from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.lease import Route
 from timeball.client.worker.session import GRACE_MS, Session

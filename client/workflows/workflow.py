@@ -10,10 +10,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
-from timeball.client import destination
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
-from timeball.client.destination import RowPending, RowRefused, Unsent
+from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.hooks.enqueue import needs_preparing, send_prepared
 from timeball.client.messages import (
@@ -27,7 +26,8 @@ from timeball.client.messages import (
     clip,
     is_reference,
 )
-from timeball.client.times import Duration
+from timeball.client.outbox import destination
+from timeball.client.outbox.destination import RowPending, RowRefused, Unsent
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
 T = TypeVar("T")

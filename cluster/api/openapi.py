@@ -18,11 +18,11 @@ import msgspec
 from timeball.client.errors import PROBLEM_PREFIX
 from timeball.client.messages import Problem
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
+from timeball.cluster.api.calls.spec import Endpoint, ErrorReply, Reply
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
+from timeball.cluster.api.encoding.handler_results import IDEMPOTENT
 from timeball.cluster.api.endpoints.events import EVENT_STREAM
-from timeball.cluster.api.handler import IDEMPOTENT
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import Endpoint, ErrorReply, Reply
 from timeball.cluster.wire.query import Parameter
 
 OPENAPI = "3.1.0"

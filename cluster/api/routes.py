@@ -6,13 +6,11 @@ line in `ENDPOINTS`.
 
 from __future__ import annotations
 
-from timeball.cluster.api.call import BoundHandler
-from timeball.cluster.api.consistency import confirming_not_found
-from timeball.cluster.api.declarations import endpoint as declarations
-from timeball.cluster.api.declarations import queues as declared_queues
-from timeball.cluster.api.declarations import tasks as declared_tasks
-from timeball.cluster.api.durable import checkpoints, continuations, outside, requests, streams
+from timeball.cluster.api.calls.call import BoundHandler
+from timeball.cluster.api.calls.consistency import confirming_not_found
+from timeball.cluster.api.calls.spec import Endpoint
 from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.encoding.handler_results import Handler
 from timeball.cluster.api.endpoints import (
     api_keys,
     attention,
@@ -28,8 +26,8 @@ from timeball.cluster.api.endpoints import (
     history,
     job_updates,
     jobs,
-    limits,
     members,
+    named_limits,
     notifications,
     outbox,
     queues,
@@ -43,10 +41,18 @@ from timeball.cluster.api.endpoints import (
     workers,
     workflows,
 )
-from timeball.cluster.api.handler import Handler
-from timeball.cluster.api.router import Route
-from timeball.cluster.api.spec import Endpoint
-from timeball.cluster.api.writes import marking_idempotent
+from timeball.cluster.api.endpoints.declarations import queues as declared_queues
+from timeball.cluster.api.endpoints.declarations import schedules as declarations
+from timeball.cluster.api.endpoints.declarations import tasks as declared_tasks
+from timeball.cluster.api.endpoints.durable import (
+    checkpoints,
+    continuations,
+    outside,
+    requests,
+    streams,
+)
+from timeball.cluster.api.pipeline.router import Route
+from timeball.cluster.api.writes.admin import marking_idempotent
 from timeball.cluster.services.node import Services
 
 ENDPOINTS: tuple[Endpoint, ...] = (
@@ -75,7 +81,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *versions.endpoints,
     *queues.endpoints,
     *declared_queues.endpoints,
-    *limits.endpoints,
+    *named_limits.endpoints,
     *events.endpoints,
     *notifications.endpoints,
     *api_keys.endpoints,

@@ -19,7 +19,7 @@ from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
-from timeball.cluster.derived import StateObserver
+from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, RunDetails, run_details
 

@@ -11,7 +11,7 @@ import msgspec
 from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import encode
-from timeball.cluster.derived import ARCHIVE, DerivedViews
+from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
 from timeball.cluster.raft.consensus import Consensus
 
 _log = logging.getLogger(__name__)

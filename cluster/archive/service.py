@@ -21,7 +21,7 @@ from timeball.cluster.archive.peers import Answer, Peers, Question
 from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
-from timeball.cluster.derived import ARCHIVE, DerivedViews
+from timeball.cluster.derived.failures import ARCHIVE, DerivedViews
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.messages import Notification, NotificationExample, clip
 from timeball.cluster.config.settings import UI_PATH
-from timeball.cluster.log_time import format_duration
+from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.search.arguments import arguments_of, marked, masked_payload
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.node import Services

@@ -13,7 +13,7 @@ from functools import partial
 
 from timeball.cluster.background.notifications import Composer
 from timeball.cluster.background.observer import Found, Observer
-from timeball.cluster.derived import NOTIFICATIONS
+from timeball.cluster.derived.failures import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.apply.notification_rules import is_on_its_way

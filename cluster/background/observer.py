@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from timeball.client.messages import NotificationExample, QueueDetails
 from timeball.cluster.background.notifications import has_sensitive
 from timeball.cluster.dispatch.declines import UNLIKE_TAG
-from timeball.cluster.log_time import format_duration
-from timeball.cluster.schedule_health import UNHEALTHY
+from timeball.cluster.health.schedule_health import UNHEALTHY
+from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning, queue_details, wait_reason
 from timeball.cluster.state.apply.notification_counts import schedule_name, watches

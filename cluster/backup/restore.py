@@ -19,7 +19,7 @@ from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataSto
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Release,

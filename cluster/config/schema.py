@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from timeball.client.logs import LogLevel
 from timeball.client.messages import ApiKeyRole, QueueName
+from timeball.client.runtime.logs import LogLevel
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 Name = QueueName

@@ -28,10 +28,10 @@ from timeball.cluster.config import (
     Process,
     Settings,
 )
-from timeball.cluster.derived import StateObserver
+from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
-from timeball.cluster.node import DISPATCH, Node
+from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
 from timeball.cluster.wire.ids import encode_execution_id

@@ -25,8 +25,8 @@ import msgspec
 
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.cluster.config import ConfigError, Settings, load_settings
-from timeball.cluster.dev.time_limits import waiting_for
-from timeball.cluster.log_time import MAX_AHEAD_MS
+from timeball.cluster.dev.timeouts import waiting_for
+from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 LOOPBACK = "127.0.0.1"
@@ -278,7 +278,7 @@ class LocalCluster:
         with self.log_path(name).open("ab") as log:
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *self.launcher,
-                *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
+                *(sys.executable, "-P", "-m", "timeball.cluster.cli.server", "server"),
                 *("--config", str(self.config_of(name)), "--node", name, *self._server_options),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.schema.limits import MAX_DURATION_MS, MAX_LOOKAHEAD_MS
+from timeball.cluster.state.schema.bounds import MAX_DURATION_MS, MAX_LOOKAHEAD_MS
 
 
 class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain, islice
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import CancelOverdue
 
@@ -28,7 +28,7 @@ class DeadlineTimer:
         self._wake = wake
         self._in_flight = False
         self._decided_ms = 0
-        self._batches: Outbox[list[Execution]] = Outbox(
+        self._batches: ProposalBatcher[list[Execution]] = ProposalBatcher(
             "deadline", context,
             build=lambda batches: CancelOverdue([(x.job.id, x.nominal_ms) for x in batches[0]]),
             wanted=lambda _: True, weigh=len, settled=self._settled, as_of=lambda: self._decided_ms,

@@ -19,7 +19,7 @@ from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.usable_slots import SlotCount
 from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
-from timeball.cluster.runtime.promise import Promise, reraise
+from timeball.cluster.runtime.inline_future import Promise, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.apply.declines import declined_since_ms
 from timeball.cluster.state.indexes.named_limits import Obstacle

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.operations import SkipExpired
@@ -37,7 +37,7 @@ class Expirer:
         self._reschedule = reschedule
         self._wheel: TimingWheel[Execution] = TimingWheel(now_ms)
         self._watched: dict[Execution, Timer] = {}
-        self._skips: Outbox[Execution] = Outbox(
+        self._skips: ProposalBatcher[Execution] = ProposalBatcher(
             "skip", context,
             build=lambda executions: SkipExpired(
                 [(execution.job.id, execution.nominal_ms) for execution in executions]

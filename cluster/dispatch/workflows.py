@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.operations import ContinueWorkflows, StartWorkflowRuns
 
@@ -60,7 +60,7 @@ class RunStarter:
         """`reschedule` receives the occurrences that are still scheduled after their entry."""
         self._reschedule = reschedule
         self._proposed: set[Execution] = set()
-        self._starts: Outbox[Execution] = Outbox(
+        self._starts: ProposalBatcher[Execution] = ProposalBatcher(
             "workflows", context,
             build=lambda executions: StartWorkflowRuns(
                 [(execution.job.id, execution.nominal_ms) for execution in executions]

@@ -12,7 +12,7 @@ from typing import Final
 
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
-from timeball.cluster.derived import SEARCH
+from timeball.cluster.derived.failures import SEARCH
 from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Matcher, Query, Term
 from timeball.cluster.services.scope import ScopedCall

@@ -43,7 +43,7 @@ from timeball.cluster.http.messages import (
 from timeball.cluster.http.parser import ParsedRequest, RequestParser
 from timeball.cluster.runtime.deadline import Deadline
 from timeball.cluster.runtime.eager_task import EagerTask
-from timeball.cluster.runtime.promise import Watcher
+from timeball.cluster.runtime.inline_future import Watcher
 
 _log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Final
 from mypy_extensions import trait
 
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 
 
 class HttpError(Exception):

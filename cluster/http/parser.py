@@ -14,12 +14,7 @@ from collections import deque
 from http import HTTPStatus
 from typing import Final, NoReturn
 
-from httptools import (
-    HttpParserCallbackError,
-    HttpParserError,
-    HttpParserUpgrade,
-    HttpRequestParser,
-)
+from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from timeball.cluster.http.head_cache import CachedHead, HeadCache, split_credentials
 from timeball.cluster.http.interface import HttpError, RequestRules, bad_request

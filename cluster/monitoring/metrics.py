@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from timeball.cluster.derived import HEALTH, METRICS, DerivedViews
+from timeball.cluster.derived.failures import HEALTH, METRICS, DerivedViews
 from timeball.cluster.dispatch.interfaces import Instruments, LeaseEvent
 from timeball.cluster.monitoring.activity import QueueActivity, TaskActivity
 from timeball.cluster.monitoring.families import BatchHistogram, Families, counter

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import Metric
 
 from timeball.cluster.archive.service import ArchiveService
-from timeball.cluster.event_log import EventLog
+from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.families import counter, gauge

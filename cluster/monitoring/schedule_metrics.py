@@ -13,8 +13,8 @@ from prometheus_client.registry import Collector
 
 from timeball.client.messages import HealthStatus, owner_of
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.health.schedule_health import UNHEALTHY, Health, ScheduleJudge
 from timeball.cluster.monitoring.families import gauge
-from timeball.cluster.schedule_health import UNHEALTHY, Health, ScheduleJudge
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job

@@ -46,7 +46,7 @@ from timeball.cluster.raft.errors import (
 from timeball.cluster.raft.interface import Proposer, Replica
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.proposal_queue import Proposal, ProposalQueue, WrittenEntry
-from timeball.cluster.runtime.promise import reraise
+from timeball.cluster.runtime.inline_future import reraise
 
 ResultFuture: TypeAlias = "asyncio.Future[object]"
 Source: TypeAlias = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]

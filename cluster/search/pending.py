@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from timeball.cluster.derived import StateObserver
+from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.search import hashing
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, Probe
 from timeball.cluster.search.terms import Content, Query, names_of

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import takewhile
 
-from timeball.cluster.event_log import Waiters
+from timeball.cluster.derived.event_log import Waiters
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution

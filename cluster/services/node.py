@@ -14,25 +14,25 @@ from timeball.client.errors import Conflict, NotFound, OutcomeUnknown
 from timeball.client.messages import Finding
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.config import NodeSettings, Settings
-from timeball.cluster.derived import HEALTH, DerivedViews
+from timeball.cluster.derived.event_log import EventLog
+from timeball.cluster.derived.failures import HEALTH, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.event_log import EventLog
+from timeball.cluster.health.roster import Roster
+from timeball.cluster.health.schedule_health import Health, ScheduleJudge
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.log_time import LogTime
+from timeball.cluster.maintenance.log_time import LogTime
+from timeball.cluster.maintenance.upgrade import level_error
 from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.raft.interface import Replica
-from timeball.cluster.roster import Roster
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
-from timeball.cluster.schedule_health import Health, ScheduleJudge
 from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS
 from timeball.cluster.state.schema.operations import AnyOperation
-from timeball.cluster.upgrade import level_error
 from timeball.cluster.wire.ids import check_queue_name
 
 HOLD_S: Final = 120

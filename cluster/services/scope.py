@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.durable import ExecutionTable

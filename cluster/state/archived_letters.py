@@ -32,8 +32,8 @@ from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
 from timeball.cluster.state.model.sizes import Usage, add_usage, kept_bytes
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.bounds import max_queues
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
-from timeball.cluster.state.schema.limits import max_queues
 from timeball.cluster.state.schema.operations import (
     PurgeArchived,
     PurgeDead,

@@ -50,15 +50,11 @@ from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
-from timeball.cluster.state.model.records import (
-    Execution,
-    Job,
-    RunDetails,
-)
+from timeball.cluster.state.model.records import Execution, Job, RunDetails
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
-from timeball.cluster.state.schema import feature_levels, limits, operations
+from timeball.cluster.state.schema import bounds, feature_levels, operations
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -130,7 +126,7 @@ def check_level(index: int, entry: Entry, level: int, supported: int) -> str | N
 
 def check_limits(index: int, entry: Entry) -> str | None:
     """Return why an entry of known operations cannot be applied, if so."""
-    if entry.log_time_ms > limits.MAX_TIME_MS:
+    if entry.log_time_ms > bounds.MAX_TIME_MS:
         return f"entry {index}: log time {entry.log_time_ms} is beyond the year 9999"
     created = claimed = 0
     for operation in entry.operations:
@@ -152,8 +148,8 @@ def _lead(store: Store, operation: operations.Lead) -> str | None:
     store.staged_letter = ()  # the request that staged it has ended with its leader's term
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
-        if not 0 <= getattr(settings, name) <= limits.MAX_SETTING:
-            return f"{name} must be between 0 and {limits.MAX_SETTING}; settings unchanged"
+        if not 0 <= getattr(settings, name) <= bounds.MAX_SETTING:
+            return f"{name} must be between 0 and {bounds.MAX_SETTING}; settings unchanged"
     store.settings = settings
     return None
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from cryptography import x509
 
 from timeball.cluster.config import ConfigError, Settings
-from timeball.cluster.node_health.monitor import Found
+from timeball.cluster.health.node_health import Found
 from timeball.cluster.raft.members import Members
 from timeball.cluster.tls.authority import issued_at
 from timeball.cluster.tls.credentials import load_credentials

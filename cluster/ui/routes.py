@@ -15,8 +15,8 @@ from pathlib import Path, PurePosixPath
 
 from timeball.client.errors import NotFound
 from timeball.cluster.api.auth.permissions import PUBLIC
-from timeball.cluster.api.handler import Handler
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.encoding.handler_results import Handler
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.http.messages import Request, Response
 

@@ -7,9 +7,9 @@ import re
 from typing import Any
 
 from sitegen.markdown import table
+from timeball.cluster.api.calls.spec import Endpoint, Reply
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import Endpoint, Reply
 
 Schema = dict[str, Any]
 

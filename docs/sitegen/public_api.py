@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from timeball.client.celery_names import JOB_ATTRIBUTES, TASK_ATTRIBUTES
+from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, TASK_ATTRIBUTES
 
 CLIENT = "timeball.client"
 MESSAGES = "timeball.client.messages"

@@ -20,9 +20,9 @@ from compatibility import facts, sample_data, server_interface
 from timeball.client.messages import Membership
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import free_ports
-from timeball.cluster.node import Node
 from timeball.cluster.provisioning.member_files import update_config
 from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.server.node import Node
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 GROWN = ("0.1.0", "0.4.0")
@@ -137,7 +137,7 @@ async def finish_open_work(api, work):
 async def test_data_directories_of_a_release_open_with_their_records_and_metrics_intact(
     release, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("timeball.cluster.node.configure_gc", lambda: None)
+    monkeypatch.setattr("timeball.cluster.server.node.configure_gc", lambda: None)
     sample_data.unpack((release / "data.zip.base64").read_text("ascii"), tmp_path)
     recorded = facts.read(release / "cluster.json")
     async with running(tmp_path / "timeball.toml", recorded["stopped_ms"]) as cluster:

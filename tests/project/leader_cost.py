@@ -30,7 +30,7 @@ from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.node import Node, configure_gc
+from timeball.cluster.server.node import Node, configure_gc
 from timeball.cluster.state.schema.operations import ConfigureLimit
 from timeball.cluster.state.schema.settings import RateLimit
 

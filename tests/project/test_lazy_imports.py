@@ -34,7 +34,10 @@ assert client.messages.dead is client.messages.dead_letters
         ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
         ("from timeball.client.agents import checkpointed", [*WORKER, *SERVER, "pydantic"]),
-        ("import timeball.cluster.cli", [*WORKER, "timeball.client.api", "cryptography.x509"]),
+        (
+            "import timeball.cluster.cli.server",
+            [*WORKER, "timeball.client.api", "cryptography.x509"],
+        ),
     ],
     ids=["submitter", "application", "job command", "worker command", "agents", "node"],
 )

@@ -40,10 +40,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.named_limits import LimitUse
-from timeball.cluster.state.schema.operations import (
-    RewindLogTime,
-    encode_entry,
-)
+from timeball.cluster.state.schema.operations import RewindLogTime, encode_entry
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 from support.raft_harness import Cluster, Endpoint, Recorder, virtual
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
-from timeball.cluster.node import Node
+from timeball.cluster.server.node import Node
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from support.raft_harness import Cluster, Member, Puppet, virtual
+from timeball.cluster.maintenance.upgrade import CHECK_INTERVAL_S, FeatureLevelUpgrader, level_check
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import Halted, LevelTooLow, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.group_commit import GroupCommit
@@ -28,7 +29,6 @@ from timeball.cluster.state.schema.operations import (
     Operation,
     encode_entry,
 )
-from timeball.cluster.upgrade import CHECK_INTERVAL_S, FeatureLevelUpgrader, level_check
 
 
 class Tally(Operation, frozen=True, tag=200):

@@ -8,7 +8,7 @@ import pytest
 
 from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
 from support.raft_harness import virtual
-from timeball.cluster.log_time import ClocksDisagree
+from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 

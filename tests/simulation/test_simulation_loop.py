@@ -10,14 +10,7 @@ import pytest
 
 from support.sim.checks.run import CheckerClock, ConsensusChecker
 from support.sim.disk import FaultyDisk
-from support.sim.faults import (
-    KINDS,
-    LEADER,
-    NODE_FAULTS,
-    PAIR_FAULTS,
-    VICTIM_FAULTS,
-    WIDE_FAULTS,
-)
+from support.sim.faults import KINDS, LEADER, NODE_FAULTS, PAIR_FAULTS, VICTIM_FAULTS, WIDE_FAULTS
 from support.sim.injector import Injector
 from support.sim.loop import Process, SimLoop, Spinning
 from support.sim.net import BACKLOG_S, Endpoint, Network

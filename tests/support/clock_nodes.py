@@ -9,9 +9,9 @@ from pathlib import Path
 from support.raft_harness import Cluster, Endpoint
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
-from timeball.cluster.node import Node
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.runtime.resources import UNLIMITED
+from timeball.cluster.server.node import Node
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000

@@ -1,4 +1,4 @@
-"""Checks the answers of `client/durable/introspection.py` on the Python that runs this script.
+"""Checks the answers of `introspection` on the Python that runs this script.
 
 That module imports only the standard library, so a bare interpreter is enough.
 """
@@ -12,7 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 
 _PATH = Path(__file__).resolve().parents[2] / "client" / "durable" / "introspection.py"
-_spec = importlib.util.spec_from_file_location("timeball.client.durable.introspection", _PATH)
+_spec = importlib.util.spec_from_file_location(
+    "timeball.client.durable.observed.introspection", _PATH
+)
 ask = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(ask)
 

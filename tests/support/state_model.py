@@ -14,6 +14,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
     OutcomeKind,
 )
+from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (
@@ -23,7 +24,6 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.results import (
     AdvanceResult,
     Backfilled,

@@ -39,7 +39,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.limits import Limit
+from timeball.client.definitions.named_limits import Limit
 from timeball.client.messages import LimitUse
 
 _WAIT = timedelta(milliseconds=5)

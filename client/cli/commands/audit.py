@@ -14,8 +14,8 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_reading_client
 from timeball.client.cli.options import combined, option
 from timeball.client.cli.options.types import PAST_TIME, require_order
-from timeball.client.logs import printable
 from timeball.client.messages import MAX_BATCH, AuditEntry
+from timeball.client.runtime.logs import printable
 
 _filters = combined(
     option("--actor NAME", "Only actions of this API key or person."),

@@ -18,8 +18,8 @@ from timeball.client.cli.options import (
     yes_option,
 )
 from timeball.client.cli.options.types import FORMS, PAST_TIME
-from timeball.client.logs import printable
 from timeball.client.messages import BulkAction, BulkCounts, BulkFilterState, BulkKind
+from timeball.client.runtime.logs import printable
 
 _VERBS: dict[BulkKind, tuple[str, str]] = {
     "cancel": ("Cancel", "cancelled"),

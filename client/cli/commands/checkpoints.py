@@ -16,7 +16,6 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import read_json
-from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
     STREAM_END,
@@ -29,6 +28,7 @@ from timeball.client.messages import (
     StreamEntry,
     split_result,
 )
+from timeball.client.runtime.logs import printable
 
 _MAX_ROWS = 100
 """The text form shows only the latest checkpoints, and the oldest unread messages."""

@@ -17,8 +17,8 @@ from timeball.client.cli import health, output
 from timeball.client.cli.commands import members
 from timeball.client.cli.context import CliContext, with_client, with_reading_client
 from timeball.client.cli.options import flag, option
-from timeball.client.logs import printable
 from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
+from timeball.client.runtime.logs import printable
 
 COUNTS_TIMEOUT_MS = 2_000
 MAX_QUEUES = 100_000

@@ -13,6 +13,7 @@ from timeball.client.cli.context import CliContext, limit_option, with_client, w
 from timeball.client.cli.execution_views import last_error
 from timeball.client.cli.options import combined, flag, option, option_group, yes_option
 from timeball.client.cli.options.types import FORMS, PAST_TIME
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import TimeballError
 from timeball.client.messages import (
     MAX_BATCH,
@@ -22,7 +23,6 @@ from timeball.client.messages import (
     Purged,
     Replayed,
 )
-from timeball.client.older_servers import lacks_route
 
 _FILTERS = (
     option("--queue", "Only dead letters in this queue."),

@@ -19,8 +19,8 @@ from timeball.client.cli.options import duration_option, flag, option, repeatabl
 from timeball.client.cli.options.documents import read_assignment, read_json
 from timeball.client.cli.options.retry import apply_retry_options, retry_options
 from timeball.client.cli.options.types import DURATION
-from timeball.client.durable import script_channel as channel
-from timeball.client.durable.script_channel import Finished
+from timeball.client.durable.methods import script_channel as channel
+from timeball.client.durable.methods.script_channel import Finished
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NewJob, Retry
 
 _READ_BYTES = 64 * 1024

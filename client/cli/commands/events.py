@@ -11,8 +11,8 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options import flag, option, repeatable
-from timeball.client.logs import printable
 from timeball.client.messages import OLDEST, Event, EventType
+from timeball.client.runtime.logs import printable
 
 _CATEGORIES = ("execution", "job", "admin")
 

@@ -24,9 +24,9 @@ from timeball.client.cli.execution_views import (
 )
 from timeball.client.cli.options import option
 from timeball.client.cli.options.types import TIMESTAMP
-from timeball.client.logs import printable
+from timeball.client.definitions.sensitive import masked_payload
 from timeball.client.messages import AttemptView, ExecutionView
-from timeball.client.sensitive import masked_payload
+from timeball.client.runtime.logs import printable
 
 
 @click.group()

@@ -19,7 +19,6 @@ from timeball.client.cli.execution_views import attempts_begun, describe_waits, 
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import combined, duration_option, execution_filters, option
 from timeball.client.cli.options.types import FORMS, PAST_TIME, format_duration, require_order
-from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
     FoundExecution,
@@ -30,6 +29,7 @@ from timeball.client.messages import (
     StatisticsBucket,
     StatisticsGroup,
 )
+from timeball.client.runtime.logs import printable
 
 
 def _join_query(

@@ -20,8 +20,8 @@ from timeball.client.cli.context import (
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.documents import read_json
-from timeball.client.logs import LogFormat, log_format_option, printable
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
+from timeball.client.runtime.logs import LogFormat, log_format_option, printable
 
 _KINDS = [kind.replace("_", "-") for kind in get_args(messages.ConditionKind)]
 _FILTER_TEXTS = {

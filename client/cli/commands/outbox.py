@@ -10,12 +10,12 @@ from typing import Any
 import click
 import msgspec
 
-from timeball.client import django_project
 from timeball.client.cli import output
 from timeball.client.cli.options import flag, option
 from timeball.client.outbox import table
 from timeball.client.outbox.outbox import Outbox, outboxes_of
 from timeball.client.outbox.table import StoredRow
+from timeball.client.runtime import django_project
 from timeball.client.worker.hosting.discovery import WorkerStartError, discover
 
 _OVERDUE_MS = 60_000

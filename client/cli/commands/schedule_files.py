@@ -24,9 +24,9 @@ from timeball.client.cli.schedule_files.crontab_mail import MailRules
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
 from timeball.client.cli.schedule_files.upload import Change, Declaration, InvalidFile, Upload
-from timeball.client.headers import is_call
-from timeball.client.sensitive import names_in
-from timeball.client.times import ScheduleWarning
+from timeball.client.definitions.headers import is_call
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.definitions.times import ScheduleWarning
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
 _PROGRESS_FROM = 500

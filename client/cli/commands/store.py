@@ -14,8 +14,8 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.execution_views import payload_of, show_sensitive_option
 from timeball.client.cli.options import flag, option
+from timeball.client.definitions.sensitive import arguments_in, masked_payload
 from timeball.client.messages import StoreUses, split_result
-from timeball.client.sensitive import arguments_in, masked_payload
 from timeball.client.store.objects import STORE_VARIABLE, configured_store
 from timeball.client.store.sweep import StoreCleaned
 

@@ -14,6 +14,7 @@ from timeball.client.cli.lookups import with_job_id
 from timeball.client.cli.options import option
 from timeball.client.cli.options.schedule import describe
 from timeball.client.cli.options.types import FORMS, PAST_TIME, TIMESTAMP
+from timeball.client.compatibility.older_servers import runs_so_far
 from timeball.client.messages import (
     MAX_BATCH,
     FateView,
@@ -26,7 +27,6 @@ from timeball.client.messages import (
     TimetableView,
     TriggerStatusName,
 )
-from timeball.client.older_servers import runs_so_far
 
 
 @click.command()

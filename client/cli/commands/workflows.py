@@ -15,7 +15,6 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import convert, read_json
-from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_DELAY_MS,
     STEP_STATES,
@@ -28,6 +27,7 @@ from timeball.client.messages import (
     WorkflowSummary,
     WorkflowView,
 )
+from timeball.client.runtime.logs import printable
 
 _Span = tuple[float, float]
 """When a step's last attempt started and ended, in epoch seconds."""

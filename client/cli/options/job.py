@@ -9,7 +9,7 @@ import click
 
 from timeball.client.cli.options import duration_option, option, option_group, repeatable
 from timeball.client.cli.options.types import TIMESTAMP, Parsed, format_duration
-from timeball.client.limits import Limit
+from timeball.client.definitions.named_limits import Limit
 from timeball.client.messages import (
     Batch,
     Debounce,

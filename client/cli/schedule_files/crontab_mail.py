@@ -17,8 +17,8 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
 from timeball.client.cli.schedule_files.upload import Change
+from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, PermissionDenied, TimeballError
-from timeball.client.older_servers import lacks_route
 
 _ADDRESS = re.compile(messages.MAIL_ADDRESS)
 

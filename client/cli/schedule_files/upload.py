@@ -18,8 +18,8 @@ from timeball.client.api.base import paginate
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
 from timeball.client.errors import TimeballError, from_problem
-from timeball.client.logs import printable
 from timeball.client.messages import JobPut
+from timeball.client.runtime.logs import printable
 
 _MAX_SHOWN = 20
 Progress = Callable[[str, int, int], None]

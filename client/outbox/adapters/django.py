@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from timeball.client.api.connection import resolve
-from timeball.client.django_project import backend_options
+from timeball.client.definitions.times import caller_level
 from timeball.client.outbox.adapters.base import (
     Borrowed,
     Database,
@@ -24,7 +24,7 @@ from timeball.client.outbox.adapters.base import (
     postgresql_link,
     returns_rows,
 )
-from timeball.client.times import caller_level
+from timeball.client.runtime.django_project import backend_options
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"

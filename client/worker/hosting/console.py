@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from timeball.client.handlers.log_capture import DefaultHandler, application_handlers, has_filters
-from timeball.client.logs import LogFormat, enable_own_loggers, formatter
+from timeball.client.runtime.logs import LogFormat, enable_own_loggers, formatter
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
 

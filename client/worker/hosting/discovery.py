@@ -15,13 +15,13 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import replace
 
-from timeball.client import django_project
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, completed
 from timeball.client.api.current import configured_connection
 from timeball.client.errors import TimeballError
-from timeball.client.logs import printable
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.runtime import django_project
+from timeball.client.runtime.logs import printable
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks

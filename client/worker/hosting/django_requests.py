@@ -18,10 +18,10 @@ from django.apps import apps
 from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
 
-from timeball.client.django_project import SETTINGS_VARIABLE
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.middleware import Handle
+from timeball.client.runtime.django_project import SETTINGS_VARIABLE
 from timeball.client.tasks import Task
 
 

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Literal, TypeVar
 
-from timeball.client.django_project import allowing_queries
+from timeball.client.runtime.django_project import allowing_queries
 
 Hook = Callable[[], object]
 """A plain or async function without arguments."""

@@ -13,13 +13,13 @@ from typing import Any
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.current import configured_middleware, working_with
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.process_tree import reap_orphans
-from timeball.client.logs import LogFormat
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.runtime.logs import LogFormat
 from timeball.client.tasks import App, Task
-from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import (
     Source,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from timeball.client.errors import PermissionDenied, Unauthenticated
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission, Principal
 from timeball.cluster.api.auth.revocation import KeyFreshness, cannot_verify
-from timeball.cluster.api.handler import AUTHORIZATION
+from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.config.schema import StaticKey
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from timeball.client.errors import TimeballError, Unavailable
 from timeball.cluster.api.auth.permissions import Principal
-from timeball.cluster.api.problems import ELECTION_MS
+from timeball.cluster.api.errors.problems import ELECTION_MS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.raft.interface import Replica
 

@@ -16,11 +16,11 @@ import msgspec
 
 from timeball.client.errors import PermissionDenied, Unauthenticated
 from timeball.client.messages import clip
+from timeball.cluster.api.auth.origins import is_from_own_page
 from timeball.cluster.api.auth.people import Person
 from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.auth.signing_keys import SigningKeys
-from timeball.cluster.api.handler import AUTHORIZATION
-from timeball.cluster.api.origins import is_from_own_page
+from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.config.schema import Grant, SingleSignOn
 from timeball.cluster.http.messages import Request
 

@@ -17,7 +17,7 @@ import msgspec
 
 from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
-from timeball.cluster.node_health.monitor import Found
+from timeball.cluster.health.node_health import Found
 
 POLL_S = 2.0
 ALGORITHMS = frozenset(

@@ -12,12 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import (
-    MAX_PAYLOAD_BYTES,
-    SMALL_VALUE_BYTES,
-    TYPES_KEY,
-    ResultTypes,
-)
+from timeball.client.messages import MAX_PAYLOAD_BYTES, SMALL_VALUE_BYTES, TYPES_KEY, ResultTypes
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 

@@ -11,14 +11,14 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.people import Person
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.errors import conflict_at
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.errors.problems import cluster_full
+from timeball.cluster.api.errors.rejections import conflict_at
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.api_keys import LIMIT_GRANT, ROLES, ApiKey, split_scope
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
@@ -60,7 +60,7 @@ async def create_api_key(call: ApiCall) -> HandlerResult:
     result = await write.run(attempt)
     if result.status is ChangeStatus.FULL:
         raise cluster_full(
-            f"the cluster has reached its limit of {limits.MAX_API_KEYS:,} active API keys:"
+            f"the cluster has reached its limit of {bounds.MAX_API_KEYS:,} active API keys:"
             " revoke some of them"
         )
     assert result.key is not None, "the state accepts every key that the API does"
@@ -188,7 +188,7 @@ def _parse_limits(body: messages.NewApiKey) -> list[str]:
 def _parse_expiry(body: messages.NewApiKey, now_ms: int) -> int:
     if body.expires_at is None:
         after_ms = body.expires_after_ms
-        return 0 if after_ms is None else min(now_ms + after_ms, limits.MAX_TIME_MS)
+        return 0 if after_ms is None else min(now_ms + after_ms, bounds.MAX_TIME_MS)
     if body.expires_after_ms is not None:
         raise InvalidRequest.at("expires_at", "cannot be combined with expires_after_ms")
     expires_ms = parse_timestamp(body.expires_at, "expires_at")

@@ -17,17 +17,17 @@ from timeball.client import messages
 from timeball.client.errors import Unavailable
 from timeball.client.messages import ClusterView, Finding, FindingList, Severity
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.consistency import wait_until_fresh
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.consistency import wait_until_fresh
+from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
 from timeball.cluster.api.endpoints.queues import list_queues
 from timeball.cluster.api.endpoints.schedules import list_schedules
-from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.history.children import handled_among
-from timeball.cluster.log_time import format_duration
-from timeball.cluster.services.limits import overridden_settings
+from timeball.cluster.maintenance.log_time import format_duration
+from timeball.cluster.services.named_limits import overridden_settings
 from timeball.cluster.services.queues import wait_reason
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.wire.query import Parameter, QueryString

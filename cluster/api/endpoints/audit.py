@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict
-from timeball.cluster.api.auditing import Auditor, AuditRule
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.spec import Endpoints, Reply
-from timeball.cluster.api.writes import record_action
+from timeball.cluster.api.calls.auditing import Auditor, AuditRule
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.writes.admin import record_action
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.state.apply.audit import queues_of
 from timeball.cluster.state.model.records import Job

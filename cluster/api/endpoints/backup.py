@@ -10,11 +10,11 @@ from contextlib import closing
 from timeball.client.errors import Conflict, NotCaughtUp, Overloaded, Unavailable
 from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.handler import APPLIED_INDEX
-from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import record_on_any_node
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
+from timeball.cluster.api.errors.problems import RETRY_MS
+from timeball.cluster.api.writes.admin import record_on_any_node
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state

@@ -14,10 +14,10 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
 from timeball.client.messages.warnings import epoch_seconds_hint
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.background.selection import Selection
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import NO_JOB

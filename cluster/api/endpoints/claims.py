@@ -11,25 +11,25 @@ from typing import Final
 from timeball.client import messages
 from timeball.client.errors import KeyReused, NotFound, OutcomeUnknown
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.endpoints.reports import render_report, report_all
-from timeball.cluster.api.endpoints.workers import instruction_of
-from timeball.cluster.api.errors import request_id_reused
-from timeball.cluster.api.handler import (
-    Deferred,
-    HandlerResult,
-    claim_preferences,
-    parse_request_id,
-)
-from timeball.cluster.api.parsing.tasks import task_set
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import (
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import (
     LIMIT_REACHED,
     REQUEST_ID_HEADER,
     Endpoints,
     Reply,
     prefer,
 )
+from timeball.cluster.api.encoding.handler_results import (
+    Deferred,
+    HandlerResult,
+    claim_preferences,
+    parse_request_id,
+)
+from timeball.cluster.api.endpoints.reports import render_report, report_all
+from timeball.cluster.api.endpoints.workers import instruction_of
+from timeball.cluster.api.errors.problems import cluster_full
+from timeball.cluster.api.errors.rejections import request_id_reused
+from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims

@@ -13,16 +13,16 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.consistency import wait_until_fresh
-from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
-from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import record_action, record_on_any_node
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.consistency import wait_until_fresh
+from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.encoding.handler_results import AUTHORIZATION, HandlerResult
+from timeball.cluster.api.errors.problems import RETRY_MS
+from timeball.cluster.api.writes.admin import record_action, record_on_any_node
 from timeball.cluster.config import NodeSettings
+from timeball.cluster.health.node_health import IN_TOUCH_S
 from timeball.cluster.http.messages import Request
-from timeball.cluster.log_time import ClocksDisagree
-from timeball.cluster.node_health.monitor import IN_TOUCH_S
+from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import describe_shortage, memory_warning, queue_details

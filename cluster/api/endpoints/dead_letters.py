@@ -12,11 +12,11 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.dead_moves import move_by_id, move_matching
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, PREFER_DEFERRING, Endpoints, Reply
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
-from timeball.cluster.api.errors import MAX_ID_SHOWN, require_durable_tasks
-from timeball.cluster.api.spec import LIMIT_REACHED, PREFER_DEFERRING, Endpoints, Reply
+from timeball.cluster.api.errors.rejections import MAX_ID_SHOWN, require_durable_tasks
+from timeball.cluster.api.writes.dead_letters import move_by_id, move_matching
 from timeball.cluster.archive.capture import MESSAGE_CHARS
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import DeadGroup, DeadGroups

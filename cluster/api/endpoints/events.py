@@ -29,12 +29,12 @@ from timeball.client.errors import (
 from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.consistency import CONSISTENCY, wait_until_fresh
-from timeball.cluster.api.handler import APPLIED_INDEX
-from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.event_log import LoggedEvent, Position, Reader, behind
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.consistency import CONSISTENCY, wait_until_fresh
+from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
+from timeball.cluster.api.errors.problems import RETRY_MS, as_timeball_error
+from timeball.cluster.derived.event_log import LoggedEvent, Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.services.node import Services

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import NotFound
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.errors import MAY_BE_GONE, no_such_execution
-from timeball.cluster.api.handler import APPLIED, HandlerResult, preferred_wait_s
-from timeball.cluster.api.spec import Endpoints, Reply, prefer
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply, prefer
+from timeball.cluster.api.encoding.handler_results import APPLIED, HandlerResult, preferred_wait_s
+from timeball.cluster.api.errors.rejections import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.views.executions import execution_view, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.lookups import (
@@ -27,9 +27,9 @@ from timeball.cluster.history.lookups import (
     with_archived,
 )
 from timeball.cluster.search.summaries import marked_payload, summarize
-from timeball.cluster.services.limits import limit_waits
+from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.state.model.records import Execution, Job, payload_of
-from timeball.cluster.state.schema.limits import HISTORY_KEPT
+from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.wire.ids import (
     EXECUTION_STATES,
     MAX_DIGITS,

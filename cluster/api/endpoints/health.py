@@ -6,11 +6,11 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.errors.problems import RETRY_MS
+from timeball.cluster.health.probes import INSTANCE_PATH, instance_text
 from timeball.cluster.http.messages import Response
-from timeball.cluster.node_health.probes import INSTANCE_PATH, instance_text
 
 endpoints = Endpoints("cluster")
 

@@ -13,10 +13,10 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
-from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.executions import rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable, Page
 from timeball.cluster.archive.queries import Filter

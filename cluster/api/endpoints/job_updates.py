@@ -19,11 +19,23 @@ from timeball.client.errors import (
 )
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.spec import (
+    IF_MATCH_HEADER,
+    IF_NONE_MATCH_HEADER,
+    LIMIT_REACHED,
+    Endpoints,
+    Reply,
+)
+from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.errors import change_error, no_room, no_such_job, version_mismatch
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.errors.rejections import (
+    change_error,
+    no_room,
+    no_such_job,
+    version_mismatch,
+)
 from timeball.cluster.api.parsing.edited_payloads import with_references
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
@@ -33,7 +45,7 @@ from timeball.cluster.api.parsing.job_changes import (
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
-from timeball.cluster.api.parsing.limits import parse_uses
+from timeball.cluster.api.parsing.named_limits import parse_uses
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
@@ -43,21 +55,14 @@ from timeball.cluster.api.parsing.preconditions import (
     parse_if_none_match,
     reject_conditions,
 )
+from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, task_after_update
-from timeball.cluster.api.spec import (
-    IF_MATCH_HEADER,
-    IF_NONE_MATCH_HEADER,
-    LIMIT_REACHED,
-    Endpoints,
-    Reply,
-)
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import render_next_fires
-from timeball.cluster.api.workflows.repeated_names import require_unique_names
-from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_put, parse_steps
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.children import unfinished_children
 from timeball.cluster.history.lookups import find_job, with_archived

@@ -12,10 +12,17 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import DuplicateJob, InvalidRequest, KeyReused, NotFound, QueueDraining
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall, parse_job_id
-from timeball.cluster.api.endpoints.audit import record_reveal
-from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
-from timeball.cluster.api.handler import (
+from timeball.cluster.api.calls.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.spec import (
+    IDEMPOTENCY_KEY_HEADER,
+    LIMIT_REACHED,
+    PREFER_MINIMAL,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+    prefer,
+)
+from timeball.cluster.api.encoding.handler_results import (
     APPLIED,
     MINIMAL,
     Deferred,
@@ -25,28 +32,21 @@ from timeball.cluster.api.handler import (
     prefers_masking,
     prefers_minimal,
 )
+from timeball.cluster.api.endpoints.audit import record_reveal
+from timeball.cluster.api.errors.rejections import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.preconditions import etag_of, named_etag_of, with_etag
-from timeball.cluster.api.spec import (
-    IDEMPOTENCY_KEY_HEADER,
-    LIMIT_REACHED,
-    PREFER_MINIMAL,
-    REQUEST_ID_HEADER,
-    Endpoints,
-    Reply,
-    prefer,
-)
 from timeball.cluster.api.views.jobs import JOB_STATES, has_sensitive_arguments, job_size, job_view
 from timeball.cluster.api.views.schedules import render_first_fires
-from timeball.cluster.api.workflows.scheduled import render_steps
+from timeball.cluster.api.writes.scheduled_workflows import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
-from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.services.limits import limit_waits
+from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.results import JobsCreated
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.query import (

@@ -18,10 +18,10 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import ArchiveView, ClusterView
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.endpoints.cluster import is_live_voter, node_statuses
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import record_action
+from timeball.cluster.api.writes.admin import record_action
 from timeball.cluster.config import Address
 from timeball.cluster.config.address import parse_address
 from timeball.cluster.http.messages import Response

@@ -11,18 +11,18 @@ from msgspec.structs import asdict
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.encoding.payloads import pack_value
-from timeball.cluster.api.errors import conflict_at
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.errors.problems import cluster_full
+from timeball.cluster.api.errors.rejections import conflict_at
 from timeball.cluster.api.parsing.job_options import as_set
 from timeball.cluster.api.parsing.jobs import parse_retry_policy
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.views.jobs import render_policy
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.background.notifications import Composer, latest_error
-from timeball.cluster.log_time import format_duration
+from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.notification_counts import error_type_of
 from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import ExecutionState

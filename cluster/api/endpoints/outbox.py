@@ -15,19 +15,28 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.endpoints.workflows import parse_workflow
-from timeball.cluster.api.errors import BEYOND_LIMITS, change_error, create_error, refusal_error
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.keyed_messages import earlier_start, parse_send_or_start, start_error
+from timeball.cluster.api.errors.problems import cluster_full
+from timeball.cluster.api.errors.rejections import (
+    BEYOND_LIMITS,
+    change_error,
+    create_error,
+    refusal_error,
+)
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import Endpoints, Reply
-from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
+from timeball.cluster.api.writes.keyed_messages import (
+    earlier_start,
+    parse_send_or_start,
+    start_error,
+)
+from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
 from timeball.cluster.history.lookups import may_see_workflow
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.model.records import JobState

@@ -10,9 +10,11 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, PreconditionFailed
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.errors import BEYOND_LIMITS
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.errors.problems import cluster_full
+from timeball.cluster.api.errors.rejections import BEYOND_LIMITS
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     etag_of,
@@ -20,9 +22,7 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
     with_etag,
 )
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endpoints, Reply
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.services.queues import queue_details, queue_rate, queue_view, settings_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue

@@ -23,16 +23,21 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import PREFER_MINIMAL, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import (
+    APPLIED,
+    MINIMAL,
+    HandlerResult,
+    prefers_minimal,
+)
 from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_at_level, pack_value
-from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
-from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
-from timeball.cluster.api.spec import PREFER_MINIMAL, Endpoints, Reply
+from timeball.cluster.api.errors.rejections import MAX_ID_SHOWN, no_such_execution
+from timeball.cluster.api.parsing.repeated_steps import repeated_name_errors
 from timeball.cluster.api.views.durable import warnings_of
-from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
-from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
+from timeball.cluster.api.writes.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.http.messages import Request
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.services.node import PARTLY_APPLIED, Propose, all_results
 from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.model.backoff import backoff_ms

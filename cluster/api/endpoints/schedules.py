@@ -11,10 +11,10 @@ from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall, parse_job_id
-from timeball.cluster.api.errors import no_such_job, not_recurring
+from timeball.cluster.api.calls.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.errors.rejections import no_such_job, not_recurring
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.jobs import job_size, job_state, job_view, timetable_view
 from timeball.cluster.api.views.schedules import (
     NEXT_FIRES,
@@ -24,10 +24,10 @@ from timeball.cluster.api.views.schedules import (
 )
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
 from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.history.lookups import find_job, history_status, not_found, with_archived
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires
-from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.queries import MAX_SCANNED

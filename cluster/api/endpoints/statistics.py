@@ -10,8 +10,8 @@ from msgspec.structs import asdict
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.archive import queries
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.lookups import history_status

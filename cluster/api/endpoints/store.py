@@ -13,11 +13,11 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotCaughtUp, NotFound, Unavailable, from_problem
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
+from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.api.endpoints.backup import PAUSE_FACTOR, SLICE_S
-from timeball.cluster.api.handler import AUTHORIZATION
-from timeball.cluster.api.spec import Endpoints, Reply, boolean
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.archive.commands import Export, Piece
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import encode, end_of, exported_rows

@@ -18,20 +18,24 @@ from timeball.client.errors import (
 )
 from timeball.client.messages.validation import suggestion
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.encoding.codec import extend_checksum
-from timeball.cluster.api.encoding.payloads import decode_value
-from timeball.cluster.api.endpoints.jobs import PendingCreate
-from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key, parse_request_id
-from timeball.cluster.api.parsing.jobs import JobParser
-from timeball.cluster.api.parsing.task_calls import job_of_call
-from timeball.cluster.api.spec import (
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import (
     IDEMPOTENCY_KEY_HEADER,
     LIMIT_REACHED,
     REQUEST_ID_HEADER,
     Endpoints,
     Reply,
 )
+from timeball.cluster.api.encoding.codec import extend_checksum
+from timeball.cluster.api.encoding.handler_results import (
+    HandlerResult,
+    parse_idempotency_key,
+    parse_request_id,
+)
+from timeball.cluster.api.encoding.payloads import decode_value
+from timeball.cluster.api.endpoints.jobs import PendingCreate
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.task_calls import job_of_call
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import TaskDeclaration

@@ -21,10 +21,13 @@ from timeball.client.errors import (
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.call import ApiCall, parse_job_id
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import HandlerResult, parse_request_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
-from timeball.cluster.api.errors import (
+from timeball.cluster.api.errors.problems import RETRY_MS
+from timeball.cluster.api.errors.rejections import (
     change_error,
     job_ended,
     no_room,
@@ -32,16 +35,13 @@ from timeball.cluster.api.errors import (
     not_recurring,
     request_id_reused,
 )
-from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task
-from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.jobs import render_policy, render_settings
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.lookups import find_execution, find_job, not_found
 from timeball.cluster.http.messages import Request

@@ -7,11 +7,11 @@ from itertools import chain
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
-from timeball.cluster.api.errors import no_such_execution
-from timeball.cluster.api.spec import Endpoints, Reply
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.errors.rejections import no_such_execution
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL

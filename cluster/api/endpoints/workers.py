@@ -13,13 +13,13 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.endpoints.reports import annotate
+from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.parsing.tasks import task_set
-from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.dispatch.claims.needs import versions_in
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
@@ -29,7 +29,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
+from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker, ServeQueues
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id

@@ -5,34 +5,34 @@ from __future__ import annotations
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Overloaded, PermissionDenied, QueueDraining
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.encoding.codec import fingerprint
-from timeball.cluster.api.errors import (
-    no_such_execution,
-    no_such_workflow,
-    refusal_error,
-    require_workflows,
-)
-from timeball.cluster.api.handler import (
-    APPLIED,
-    HandlerResult,
-    loads_values,
-    parse_idempotency_key,
-    preferred_wait_s,
-)
-from timeball.cluster.api.spec import (
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import (
     IDEMPOTENCY_KEY_HEADER,
     LIMIT_REACHED,
     Endpoints,
     Reply,
     prefer,
 )
+from timeball.cluster.api.encoding.codec import fingerprint
+from timeball.cluster.api.encoding.handler_results import (
+    APPLIED,
+    HandlerResult,
+    loads_values,
+    parse_idempotency_key,
+    preferred_wait_s,
+)
+from timeball.cluster.api.errors.rejections import (
+    no_such_execution,
+    no_such_workflow,
+    refusal_error,
+    require_workflows,
+)
+from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import has_stored_result, parents_page, render_parents
-from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
-from timeball.cluster.api.workflows.lookups import find_workflow, with_results, workflows_page
-from timeball.cluster.api.workflows.repeated_names import require_unique_names
-from timeball.cluster.api.writes import Write
+from timeball.cluster.api.views.workflow_lookups import find_workflow, with_results, workflows_page
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.api.writes.workflow_graphs import parse_graph, upload_draft
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.history.letter_records import exclusive_letters, family_of
 from timeball.cluster.services.scope import FOREIGN_LIMIT

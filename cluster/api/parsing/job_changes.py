@@ -6,8 +6,8 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
-from timeball.cluster.api.call import ApiCall
-from timeball.cluster.api.errors import change_error, conflict_at
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.errors.rejections import change_error, conflict_at
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS

@@ -12,7 +12,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.codec import fingerprint
-from timeball.cluster.api.errors import conflict_at
+from timeball.cluster.api.errors.rejections import conflict_at
 from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions

@@ -20,7 +20,7 @@ from timeball.cluster.api.parsing.job_options import (
     parse_options,
     weight_of_options,
 )
-from timeball.cluster.api.parsing.limits import parse_uses
+from timeball.cluster.api.parsing.named_limits import parse_uses
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
 from timeball.cluster.api.parsing.tasks import (
     TaskNamer,

@@ -19,7 +19,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.codec import encode
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels

@@ -15,11 +15,11 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from timeball.client import messages
+from timeball.client.definitions.headers import checked_headers
+from timeball.client.definitions.named_limits import Limit
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import Conflict, InvalidRequest
-from timeball.client.headers import checked_headers
-from timeball.client.limits import Limit
 from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
-from timeball.client.sensitive import Masker
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call

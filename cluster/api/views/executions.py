@@ -38,9 +38,9 @@ from timeball.cluster.state.model.records import (
     timeout_of,
 )
 from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
+from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
-from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
 from timeball.cluster.wire.ids import (
     api_names,
     encode_execution_id,

@@ -16,7 +16,7 @@ from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, rende
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import marked, masked_payload, outline_of
 from timeball.cluster.search.summaries import summarize
-from timeball.cluster.services.limits import visible_uses
+from timeball.cluster.services.named_limits import visible_uses
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.records import (
@@ -28,6 +28,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.definitions import (
     At,
     Dates,
@@ -36,7 +37,6 @@ from timeball.cluster.state.schema.definitions import (
     Options,
     RetryPolicy,
 )
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.workflows import decode_steps
 from timeball.cluster.wire.ids import execution_state
 from timeball.cluster.wire.timestamps import render_timestamp

@@ -6,10 +6,10 @@ from datetime import date
 from typing import Any, cast
 
 from timeball.client import messages
+from timeball.cluster.health.schedule_health import Health
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import next_fires
-from timeball.cluster.schedule_health import Health
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.schema import definitions

@@ -31,7 +31,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.wire.ids import api_names, encode_execution_id, execution_state
 from timeball.cluster.wire.timestamps import render_timestamp

@@ -34,8 +34,8 @@ from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import delivery_bytes
+from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 _CLOCK_STEP_TOLERANCE_MS: Final = 100
 """How long a held response waits for a wall clock that was set back."""

@@ -28,7 +28,7 @@ from timeball.cluster.dispatch.interfaces import Context, NotServing, TooManyCla
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Claim

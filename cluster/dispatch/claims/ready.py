@@ -16,14 +16,7 @@ from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.wheel import (
-    NOTHING,
-    ReadyQueue,
-    ReadySets,
-    Tasks,
-    partition_of,
-    partition_of_numbers,
-)
+from timeball.wheel import NOTHING, ReadyQueue, ReadySets, Tasks, partition_of, partition_of_numbers
 
 MAX_CLAIM_BYTES: Final = 1024 * 1024
 """A claim gets no further execution once its payloads and checkpoints have reached this size."""

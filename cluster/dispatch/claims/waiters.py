@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.wheel import NOTHING, Tasks, Timer
 
 

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.outbox import BYTES_PER_ITEM, Outbox
+from timeball.cluster.dispatch.proposal_batcher import BYTES_PER_ITEM, ProposalBatcher
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
@@ -36,7 +36,7 @@ class ProgressReports:
         """Writes in flight, which may still change the state."""
         self._next_ms = context.timers.monotonic_ms()
         self._timer: Handle | None = None
-        self._outbox: Outbox[LeaseId] = Outbox(
+        self._outbox: ProposalBatcher[LeaseId] = ProposalBatcher(
             "progress", context,
             build=self._operation, wanted=self._needs_write, ended=self._ended,
             settled=self._settled, weigh=self._weigh,

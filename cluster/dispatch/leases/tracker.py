@@ -18,7 +18,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.interfaces import Context, Heartbeat
 from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
-from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.apply.leases import is_unstarted_reservation
 from timeball.cluster.state.model.records import Execution, ExecutionState, timeout_of
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -119,18 +119,18 @@ class LeaseTracker:
         """Leases by the time at which to check them."""
         self._wheel: TimingWheel[int] = TimingWheel(context.timers.monotonic_ms())
         """The keys of `_groups`."""
-        self._expiries: Outbox[Lease] = Outbox(
+        self._expiries: ProposalBatcher[Lease] = ProposalBatcher(
             "expire", context,
             build=self._expire, wanted=self._is_live,
         )  # fmt: skip
-        self._starts: Outbox[Lease] = Outbox(
+        self._starts: ProposalBatcher[Lease] = ProposalBatcher(
             "start", context,
             build=lambda leases: Start([lease.name() for lease in leases]),
             wanted=lambda lease: (
                 self._is_live(lease) and lease.execution.state is ExecutionState.LEASED
             ),
         )  # fmt: skip
-        self._releases: Outbox[Lease] = Outbox(
+        self._releases: ProposalBatcher[Lease] = ProposalBatcher(
             "release", context,
             build=self._build_release,
             wanted=self._is_live,

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Job
@@ -51,12 +51,12 @@ class Planner:
         the occurrence would not be due yet, and the overlap rule, which is applied only in that
         step, would skip it.
         """
-        self._advances: Outbox[Advance] = Outbox(
+        self._advances: ProposalBatcher[Advance] = ProposalBatcher(
             "advance", context,
             build=AdvanceTimetables, wanted=self._may_move, settled=self._settled,
             weigh=lambda advance: max(len(advance.nominals), 1), as_of=lambda: self._planned_by_ms,
         )  # fmt: skip
-        self._parkings: Outbox[_Parking] = Outbox(
+        self._parkings: ProposalBatcher[_Parking] = ProposalBatcher(
             "park", context,
             build=ParkTimetables, wanted=self._may_park, settled=self._parked,
         )  # fmt: skip

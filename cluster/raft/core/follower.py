@@ -22,12 +22,7 @@ from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
 from timeball.cluster.raft.storage.filesystem import raising_disk_full
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition
-from timeball.cluster.raft.transport.messages import (
-    Append,
-    AppendReply,
-    Message,
-    SnapshotChunk,
-)
+from timeball.cluster.raft.transport.messages import Append, AppendReply, Message, SnapshotChunk
 
 _logger = logging.getLogger(__name__)
 

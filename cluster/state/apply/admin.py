@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.audit import apply_with_entry
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.operations import Audited, CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus, ItemResult
@@ -33,7 +33,7 @@ def create_api_key(store: Store, operation: CreateApiKey) -> ApiKeyChanged:
         return ApiKeyChanged(ChangeStatus.TAKEN, named)
     if (same := keys.with_digest(key.digest)) is not None:
         return ApiKeyChanged(ChangeStatus.TAKEN, same)
-    if named is None and len(keys) >= limits.MAX_API_KEYS:
+    if named is None and len(keys) >= bounds.MAX_API_KEYS:
         inactive = [each for each in keys if not each.is_active(now_ms)]
         if not inactive:
             return ApiKeyChanged(ChangeStatus.FULL)

@@ -18,11 +18,7 @@ from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.model.records import Attempt, Execution, limits_of
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.durable import (
-    Checkpoint,
-    CheckpointStatus,
-    WriteStatus,
-)
+from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, WriteStatus
 from timeball.cluster.state.schema.named_limits import (
     Acquisition,
     LeaseShare,

@@ -16,7 +16,7 @@ from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.batches import lost_attempts
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
-from timeball.cluster.state.schema import feature_levels, limits, workflows
+from timeball.cluster.state.schema import bounds, feature_levels, workflows
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -62,7 +62,7 @@ def capacity_refusal_of_all(
     if not has_room(store, count):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
     new_queues = len([queue for queue in queues if queue not in store.queues])
-    if new_queues and len(store.queues) + new_queues > limits.max_queues(store.level):
+    if new_queues and len(store.queues) + new_queues > bounds.max_queues(store.level):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.QUEUES)
     new_sets: dict[str, int] = {}
     for queue, requires in sorted(requirements):
@@ -70,7 +70,7 @@ def capacity_refusal_of_all(
         known = {} if counts is None else counts.requirements
         if requires not in known:
             new_sets[queue] = new_sets.get(queue, 0) + 1
-            if len(known) + new_sets[queue] > limits.max_requirements(store.level):
+            if len(known) + new_sets[queue] > bounds.max_requirements(store.level):
                 return WorkflowResult(ChangeStatus.TOO_MANY_REQUIREMENTS, 0, queue)
     return None
 
@@ -135,7 +135,7 @@ def _exceeds_share(own: int, free: int, share_pct: int) -> bool:
 def quota_bytes(store: Store, queue: str) -> int:
     """Return a queue's `max_bytes`, or `MAX_SETTING` if it has none."""
     configured = store.configured.get(queue)
-    return (0 if configured is None else configured.settings.max_bytes) or limits.MAX_SETTING
+    return (0 if configured is None else configured.settings.max_bytes) or bounds.MAX_SETTING
 
 
 def free_bytes(store: Store, queue: str) -> int:
@@ -143,7 +143,7 @@ def free_bytes(store: Store, queue: str) -> int:
     memory = store.memory
     free, own = memory.free, memory.of_queue(queue, store.queues.get(queue)).size
     limit = quota_bytes(store, queue)
-    if limit == limits.MAX_SETTING:
+    if limit == bounds.MAX_SETTING:
         limit = (own + free) * memory.share_pct // 100
     return min(free, limit - own)
 
@@ -151,7 +151,7 @@ def free_bytes(store: Store, queue: str) -> int:
 def margin_bytes(store: Store, queue: str) -> int:
     """Return how far work in progress may exceed the limit of its queue."""
     memory, limit = store.memory, quota_bytes(store, queue)
-    if limit == limits.MAX_SETTING:
+    if limit == bounds.MAX_SETTING:
         limit = memory.new_work_limit * memory.share_pct // 100
     return min(limit, memory.new_work_limit) // _MARGIN_PART
 

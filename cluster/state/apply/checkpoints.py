@@ -27,7 +27,7 @@ from timeball.cluster.state.model.durable import (
 )
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import durable, feature_levels, limits
+from timeball.cluster.state.schema import bounds, durable, feature_levels
 from timeball.cluster.state.schema.durable import (
     Checkpoint,
     CheckpointKind,
@@ -210,8 +210,8 @@ def _is_valid(store: Store, item: CheckpointWrite) -> bool:
     kind, has_deadline = item.kind, item.until_ms > 0 or item.delay_ms >= 0
     return (
         _is_name(item.name)
-        and 0 <= item.until_ms <= limits.MAX_TIME_MS
-        and -1 <= item.delay_ms <= limits.MAX_DURATION_MS
+        and 0 <= item.until_ms <= bounds.MAX_TIME_MS
+        and -1 <= item.delay_ms <= bounds.MAX_DURATION_MS
         and (not (item.value or item.drop) or kind is CheckpointKind.VALUE)
         and bool(item.uses) is (kind is CheckpointKind.ACQUIRE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
@@ -241,7 +241,7 @@ def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
         )
     until_ms = item.until_ms
     if not until_ms and item.delay_ms >= 0:
-        until_ms = min(now_ms + item.delay_ms, limits.MAX_TIME_MS)
+        until_ms = min(now_ms + item.delay_ms, bounds.MAX_TIME_MS)
     return Checkpoint(
         item.name,
         item.kind,

@@ -14,7 +14,7 @@ from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import NOT_RECORDED, Execution
 from timeball.cluster.state.model.sizes import definition_bytes
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Debounce, NewJob, RetryPolicy
 from timeball.cluster.state.store import Store
@@ -25,7 +25,7 @@ def debounced_due_ms(debounce: Debounce, first_ms: int, last_ms: int) -> int:
     due_ms = last_ms + debounce.delay_ms
     if debounce.max_wait_ms:
         due_ms = min(due_ms, first_ms + debounce.max_wait_ms)
-    return min(due_ms, limits.MAX_TIME_MS)
+    return min(due_ms, bounds.MAX_TIME_MS)
 
 
 def refusal_of_merge(

@@ -13,6 +13,7 @@ from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
 from timeball.cluster.state.indexes.registries import task_size
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.declarations import (
     MAX_DECLARATIONS,
     MAX_SUPERSEDED,
@@ -20,7 +21,6 @@ from timeball.cluster.state.schema.declarations import (
     REMOVED,
     QueueDeclaration,
 )
-from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     DeclareJob,

@@ -12,7 +12,7 @@ from typing import Final
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.durable import pins
 from timeball.cluster.state.model.records import Execution, Outcome
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.operations import Decline, Failure
 from timeball.cluster.state.schema.results import ItemResult
@@ -33,7 +33,7 @@ def _decline(store: Store, item: Failure) -> ItemResult:
         return ItemResult.UNKNOWN
     verdict = leases.check_report(store, execution, item.token, Outcome.RELEASED)
     if verdict is ItemResult.ACCEPTED:
-        message = item.message[: limits.MAX_ERROR_MESSAGE_CHARS]
+        message = item.message[: bounds.MAX_ERROR_MESSAGE_CHARS]
         execution.latest.error = AttemptError(_DECLINED, message)
         due_ms = declined_since_ms(execution) or store.log_time_ms
         pins.undo(store, execution, is_declined=True)

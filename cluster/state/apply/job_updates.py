@@ -34,7 +34,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, Timetable
@@ -62,7 +62,7 @@ def put_job(store: Store, operation: PutJob) -> Changed:
     """Replace the definition of the named job, or create the job."""
     name, new = operation.name, operation.job
     keyed = new.idempotency_key or new.key_rule is not None
-    if not 0 < len(name) <= limits.MAX_QUEUE_CHARS or new.timetable is None or keyed:
+    if not 0 < len(name) <= bounds.MAX_QUEUE_CHARS or new.timetable is None or keyed:
         return Changed(ChangeStatus.INVALID)
     named = store.names.get(name)
     if named is None:
@@ -142,11 +142,11 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
     timeout_ms = job.timeout_ms if change.timeout_ms < 0 else change.timeout_ms
     if (
         retry is None
-        or len(payload) > limits.MAX_PAYLOAD_BYTES
+        or len(payload) > bounds.MAX_PAYLOAD_BYTES
         or priority >= PRIORITIES
-        or timeout_ms > limits.MAX_DURATION_MS
-        or not 0 <= change.first_ms <= limits.MAX_TIME_MS
-        or change.delay_ms > limits.MAX_DURATION_MS
+        or timeout_ms > bounds.MAX_DURATION_MS
+        or not 0 <= change.first_ms <= bounds.MAX_TIME_MS
+        or change.delay_ms > bounds.MAX_DURATION_MS
         or (change.timetable is not None and not is_valid_timetable(change.timetable))
     ):
         return None
@@ -196,7 +196,7 @@ def _change_one_shot(
         return ChangeStatus.BEGUN
     nominal_ms = change.first_ms or execution.nominal_ms
     if change.delay_ms >= 0:
-        nominal_ms = min(store.log_time_ms + change.delay_ms, limits.MAX_TIME_MS)
+        nominal_ms = min(store.log_time_ms + change.delay_ms, bounds.MAX_TIME_MS)
     if (
         nominal_ms == execution.nominal_ms
         and options == job.options

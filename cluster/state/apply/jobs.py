@@ -34,7 +34,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
@@ -104,7 +104,7 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     request_id = operation.request_id
     if not request_id:
         return JobsCreated(_create_all(store, operation))
-    if len(request_id) > limits.MAX_KEY_CHARS:
+    if len(request_id) > bounds.MAX_KEY_CHARS:
         return JobsCreated([_INVALID] * len(operation.jobs))
     window_ms = store.settings.request_memory_ms
     known = first = store.requests.find(request_id, store.log_time_ms, window_ms)
@@ -244,7 +244,7 @@ def can_hold_keys(store: Store, count: int) -> bool:
 
 
 def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
-    return first_ms or min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
+    return first_ms or min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
 
 
 def _known(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
@@ -337,7 +337,7 @@ def _add_job(
             timetable, nominal_ms, name=name, made=1, fired=1, passed_ms=passed_ms
         )
         offset_ms = jitter_offset(job.id, timetable.jitter_ms)
-        due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
+        due_ms = min(nominal_ms + offset_ms, bounds.MAX_TIME_MS)
         store.touched.append(job)
         store.events.of_job(job, EventKind.JOB_CREATED)
     elif settings.debounced and options.debounce is not None:
@@ -387,16 +387,16 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
             return False
     return (
         settings.valid
-        and 0 < len(queue) <= limits.MAX_QUEUE_CHARS
-        and len(payload) <= limits.MAX_PAYLOAD_BYTES
-        and 0 <= first_ms <= limits.MAX_TIME_MS
-        and 0 <= delay_ms <= limits.MAX_DURATION_MS
-        and 0 <= timeout_ms <= limits.MAX_DURATION_MS
+        and 0 < len(queue) <= bounds.MAX_QUEUE_CHARS
+        and len(payload) <= bounds.MAX_PAYLOAD_BYTES
+        and 0 <= first_ms <= bounds.MAX_TIME_MS
+        and 0 <= delay_ms <= bounds.MAX_DURATION_MS
+        and 0 <= timeout_ms <= bounds.MAX_DURATION_MS
         and 0 <= priority < PRIORITIES
         # Most jobs have none of these.
-        and (not partition_key or len(partition_key) <= limits.MAX_KEY_CHARS)
-        and (not key or len(key) <= limits.MAX_KEY_CHARS)
-        and (not fingerprint or len(fingerprint) <= limits.MAX_FINGERPRINT_BYTES)
+        and (not partition_key or len(partition_key) <= bounds.MAX_KEY_CHARS)
+        and (not key or len(key) <= bounds.MAX_KEY_CHARS)
+        and (not fingerprint or len(fingerprint) <= bounds.MAX_FINGERPRINT_BYTES)
         and (timetable is None or is_valid_timetable(timetable))
     )
 

@@ -51,7 +51,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError, Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
@@ -103,8 +103,8 @@ def claim(store: Store, operation: Claim) -> list[int]:
     wanted = operation.executions
     request_id = operation.request_id
     if (
-        not 0 < operation.lease_ms <= limits.MAX_DURATION_MS
-        or len(request_id) > limits.MAX_KEY_CHARS
+        not 0 < operation.lease_ms <= bounds.MAX_DURATION_MS
+        or len(request_id) > bounds.MAX_KEY_CHARS
     ):
         return [0] * len(wanted)
     if request_id:
@@ -112,7 +112,7 @@ def claim(store: Store, operation: Claim) -> list[int]:
         if remembered is not None:
             tokens_by_hold = {(job, nominal_ms): token for job, nominal_ms, token in remembered}
             return [tokens_by_hold.get(hold, 0) for hold in wanted]
-    worker, lease_ms = operation.worker[: limits.MAX_WORKER_CHARS], operation.lease_ms
+    worker, lease_ms = operation.worker[: bounds.MAX_WORKER_CHARS], operation.lease_ms
     reserve = operation.reserve
     token = store.number_tokens(len(wanted))
     tokens: list[int] = []
@@ -166,7 +166,7 @@ def _lease(
     claimed_ms = execution.due_ms
     if claimed_ms <= now_ms:
         claimed_ms = now_ms
-    elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS or execution.suspended:
+    elif claimed_ms > now_ms + bounds.MAX_LOOKAHEAD_MS or execution.suspended:
         return False  # the claim of a suspended one decides deadlines, so it is not leased ahead
     if not admit(store, execution, token, claimed_ms):
         return False
@@ -202,11 +202,11 @@ def _continues_attempt(execution: Execution) -> bool:
 def _attempts_to_keep(execution: Execution) -> tuple[Attempt, ...]:
     """Make room for one more attempt. A suspension goes first, so that failures stay visible."""
     attempts = execution.attempts
-    if execution.table is not None and len(attempts) >= limits.ATTEMPTS_KEPT:
+    if execution.table is not None and len(attempts) >= bounds.ATTEMPTS_KEPT:
         for place, attempt in enumerate(attempts):
             if attempt.outcome is Outcome.SUSPENDED:
                 return attempts[:place] + attempts[place + 1 :]
-    return attempts[1 - limits.ATTEMPTS_KEPT :]
+    return attempts[1 - bounds.ATTEMPTS_KEPT :]
 
 
 def _is_debouncing(store: Store, execution: Execution) -> bool:
@@ -279,7 +279,7 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
         execution = store.execution_to_change(job_id, nominal_ms)
         if execution is None or verdict is not _ACCEPTED:
             return verdict
-    if len(result) > limits.MAX_RESULT_BYTES:
+    if len(result) > bounds.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
     if len(result) > _SMALL_RESULT:
         verdict = _ACCEPTED if has_room else result_verdict(store, execution, result)
@@ -326,7 +326,7 @@ def check_success(store: Store, item: Success) -> ItemResult:
         error = None if attempt is None else attempt.error
         if error is not None and error.error_type == RESULT_REFUSED:
             return ItemResult.RESULT_REFUSED  # a repeat gets the same verdict
-    if verdict is _ACCEPTED and len(item.result) > limits.MAX_RESULT_BYTES:
+    if verdict is _ACCEPTED and len(item.result) > bounds.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
     return verdict
 
@@ -390,14 +390,14 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
 
 def _keep_output(execution: Execution, output: bytes) -> None:
     """Store the latest attempt's output, and drop the oldest beyond `OUTPUTS_KEPT`."""
-    execution.latest.output = output[-limits.MAX_OUTPUT_BYTES :]
+    execution.latest.output = output[-bounds.MAX_OUTPUT_BYTES :]
     with_output = [attempt for attempt in execution.attempts if attempt.output]
     if execution.table is not None:  # earlier suspensions lose theirs first
         earlier = with_output[:-1]
         suspended = [one for one in earlier if one.outcome is Outcome.SUSPENDED]
         others = [one for one in earlier if one.outcome is not Outcome.SUSPENDED]
         with_output = suspended + others + with_output[-1:]
-    for attempt in with_output[: -limits.OUTPUTS_KEPT]:
+    for attempt in with_output[: -bounds.OUTPUTS_KEPT]:
         attempt.output = b""
 
 
@@ -409,9 +409,9 @@ def _error(item: Failure) -> AttemptError | None:
     if not (item.error_type or item.message or item.backtrace):
         return None
     return AttemptError(
-        item.error_type[: limits.MAX_ERROR_TYPE_CHARS],
-        item.message[: limits.MAX_ERROR_MESSAGE_CHARS],
-        item.backtrace[-limits.MAX_BACKTRACE_CHARS :],
+        item.error_type[: bounds.MAX_ERROR_TYPE_CHARS],
+        item.message[: bounds.MAX_ERROR_MESSAGE_CHARS],
+        item.backtrace[-bounds.MAX_BACKTRACE_CHARS :],
     )
 
 
@@ -548,9 +548,9 @@ def _retry_or_die(
         if retry_after_ms < 0:
             used = max(execution.attempts_used, 1)
             retry_after_ms = backoff_ms(policy, execution.job.id, execution.nominal_ms, used)
-        delay_ms = min(retry_after_ms, limits.MAX_DURATION_MS)
+        delay_ms = min(retry_after_ms, bounds.MAX_DURATION_MS)
         held = execution.state is not _SCHEDULED
-        due_ms = min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
+        due_ms = min(store.log_time_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, event, due_ms)
         shed_details(store, execution)
         if held and execution.state is _SCHEDULED:

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.overdraft import fits_control
 from timeball.cluster.state.indexes.named_limits import LIMIT_BYTES, key_bytes
+from timeball.cluster.state.schema.bounds import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import MAX_SUPERSEDED_LIMITS
-from timeball.cluster.state.schema.limits import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_TIME_MS
 from timeball.cluster.state.schema.named_limits import (
     MAX_HOLD_MS,
     MAX_LIMITS,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import feature_levels, limits, notifications, operations
+from timeball.cluster.state.schema import bounds, feature_levels, notifications, operations
 from timeball.cluster.state.schema.notifications import NotificationRule, RuleDefinition, Sent
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.store import Store, is_idle
@@ -112,7 +112,7 @@ def notify(store: Store, operation: operations.Notify) -> bool:
         or is_on_its_way(rule.last, store.jobs.get)
     ):
         return False
-    if not 0 <= operation.count <= rule.count or len(operation.payload) > limits.MAX_PAYLOAD_BYTES:
+    if not 0 <= operation.count <= rule.count or len(operation.payload) > bounds.MAX_PAYLOAD_BYTES:
         return False
     if operation.incident is None and rule.count:  # an event came while the leader cleared it
         return False
@@ -143,7 +143,7 @@ def send_test(store: Store, operation: operations.SendTestNotification) -> Chang
     rule = store.notification_rules.get(operation.name)
     if rule is None or not rule.definition.is_within(operation.scope):
         return Changed(ChangeStatus.UNKNOWN)
-    if not 0 < len(operation.payload) <= limits.MAX_PAYLOAD_BYTES:
+    if not 0 < len(operation.payload) <= bounds.MAX_PAYLOAD_BYTES:
         return Changed(ChangeStatus.INVALID)
     _cancel(store, rule.test)
     sent = _create(store, rule, operation.payload, 0)

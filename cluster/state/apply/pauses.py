@@ -15,7 +15,7 @@ from timeball.cluster.state.apply.durable.overdraft import fits_control
 from timeball.cluster.state.model.durable import TABLE_BYTES, warning_bytes
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.durable import Pause
 from timeball.cluster.state.schema.operations import SetPaused
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -27,7 +27,7 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
     execution = store.execution_to_change(operation.job, operation.nominal_ms)
     if execution is None:
         return Changed(ChangeStatus.UNKNOWN)
-    job, reason = execution.job, operation.reason[: limits.MAX_REASON_CHARS]
+    job, reason = execution.job, operation.reason[: bounds.MAX_REASON_CHARS]
     if job.options.workflow is not None:  # no worker holds it
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     if execution.state in TERMINAL or execution.cancel_requested:

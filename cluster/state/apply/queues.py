@@ -20,11 +20,9 @@ from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.counts import ConfiguredQueue
 from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
-from timeball.cluster.state.schema.operations import (
-    ConfigureQueue,
-)
+from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
     DEFAULT_QUEUE_SETTINGS,
@@ -91,7 +89,7 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         return QueueConfigured(ChangeStatus.UNCHANGED, version, before)
     if not is_valid_queue(name, settings):
         return QueueConfigured(ChangeStatus.INVALID, version, before)
-    if known is None and len(store.configured) >= limits.max_configured_queues(store.level):
+    if known is None and len(store.configured) >= bounds.max_configured_queues(store.level):
         return QueueConfigured(ChangeStatus.FULL, version, before)
     store.counters.configured += 1
     store.reconfigured.append(name)

@@ -26,9 +26,9 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
+from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS, WAITING_RUNS
-from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.schema.named_limits import MAX_USES
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 

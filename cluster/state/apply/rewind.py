@@ -23,7 +23,7 @@ from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewin
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import RewindLogTime
 from timeball.cluster.state.store import Store
 

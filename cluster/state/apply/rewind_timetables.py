@@ -29,8 +29,8 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetables import outcome_of
+from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import At, Cron, Every
-from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.store import EndedJob, Store
 

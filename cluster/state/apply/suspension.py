@@ -21,7 +21,7 @@ from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.model.requests import kept_replies
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.durable import (
     MAX_VALUE_BYTES,
     RESTART_NAME,
@@ -74,9 +74,9 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
 
 
 def _wait(store: Store, execution: Execution, item: Suspension) -> None:
-    now_ms, delay_ms = store.log_time_ms, min(max(item.delay_ms, 0), limits.MAX_DURATION_MS)
+    now_ms, delay_ms = store.log_time_ms, min(max(item.delay_ms, 0), bounds.MAX_DURATION_MS)
     if item.restart is None and _does_without_table(store, execution):
-        due_ms = min(now_ms + delay_ms, limits.MAX_TIME_MS)
+        due_ms = min(now_ms + delay_ms, bounds.MAX_TIME_MS)
         reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
         shed_details(store, execution)
         return
@@ -95,7 +95,7 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         waits = all(one.status is CheckpointStatus.PENDING for one in settled)
         due_ms = table.resumes_ms(item.waiting_for, now_ms) if waits else now_ms
     else:
-        waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, limits.MAX_TIME_MS)
+        waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, bounds.MAX_TIME_MS)
     if table.checkpoints and _loses_key_unawares(store, execution):
         warn(store, execution, _KEY_LAPSES)
     reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)

@@ -32,7 +32,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.timetables import place_in_line, record_outcome
 from timeball.cluster.state.model.transitions import TransitionEvent
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.definitions import ALLOW, BUFFER_ONE, SKIP
 from timeball.cluster.state.schema.operations import (
@@ -153,7 +153,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
         recurrence.fired += 1
         present = executions.get(nominal_ms)
         if present is None:
-            due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
+            due_ms = min(nominal_ms + offset_ms, bounds.MAX_TIME_MS)
             sequence = store.number_occurrence()
             made.append(add_execution(store, job, nominal_ms, due_ms, sequence))
         elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
@@ -174,7 +174,7 @@ def _ran_early(recurrence: Recurrence, nominal_ms: int) -> bool:
 
 
 def _is_valid_advance(item: Advance) -> bool:
-    if len(item.nominals) > limits.MAX_OCCURRENCES_PER_ADVANCE or len(item.outcomes) > 8:
+    if len(item.nominals) > bounds.MAX_OCCURRENCES_PER_ADVANCE or len(item.outcomes) > 8:
         return False
     latest_ms = item.after_ms
     for nominal_ms in item.nominals:
@@ -186,7 +186,7 @@ def _is_valid_advance(item: Advance) -> bool:
     moves = item.planned_ms > item.after_ms or item.ended
     return (
         moves
-        and latest_ms <= item.planned_ms <= limits.MAX_TIME_MS
+        and latest_ms <= item.planned_ms <= bounds.MAX_TIME_MS
         and 0 <= item.caught_up <= len(item.nominals) + 1
         and all(_is_valid_outcome(outcome) for outcome in outcomes)
     )
@@ -195,9 +195,9 @@ def _is_valid_advance(item: Advance) -> bool:
 def _is_valid_outcome(outcome: OccurrenceOutcome) -> bool:
     return (
         outcome.kind in _KINDS
-        and 0 < outcome.count <= limits.MAX_SETTING
-        and 0 <= outcome.first_ms <= outcome.last_ms <= limits.MAX_TIME_MS
-        and len(outcome.reason) <= limits.MAX_REASON_CHARS
+        and 0 < outcome.count <= bounds.MAX_SETTING
+        and 0 <= outcome.first_ms <= outcome.last_ms <= bounds.MAX_TIME_MS
+        and len(outcome.reason) <= bounds.MAX_REASON_CHARS
     )
 
 
@@ -292,7 +292,7 @@ def pause_job(store: Store, operation: PauseJob) -> Changed:
     assert job is not None
     if found.paused_ms:
         return Changed(ChangeStatus.UNCHANGED, job.id, job.version)
-    _pause(store, job, found, operation.reason[: limits.MAX_REASON_CHARS])
+    _pause(store, job, found, operation.reason[: bounds.MAX_REASON_CHARS])
     return Changed(ChangeStatus.CHANGED, job.id, job.version)
 
 
@@ -357,7 +357,7 @@ def _park(store: Store, job_id: int, version: int, why: str) -> bool:
     if job is None or recurrence is None or job.version != version or not recurrence.moves:
         return False
     store.unplan(job)
-    recurrence.parked = why[: limits.MAX_REASON_CHARS] or "unknown"
+    recurrence.parked = why[: bounds.MAX_REASON_CHARS] or "unknown"
     store.plan(job)
     store.touched.append(job)
     store.events.of_job(job, EventKind.JOB_PARKED, recurrence.parked)
@@ -377,7 +377,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
             store.counters.duplicates += 1
             return Triggered(TriggerStatus.DUPLICATE, first.nominal_ms)
     job = store.job_to_change(operation.job)
-    if job is None or len(request_id) > limits.MAX_KEY_CHARS:
+    if job is None or len(request_id) > bounds.MAX_KEY_CHARS:
         return Triggered(TriggerStatus.UNKNOWN)
     recurrence = job.recurrence
     if recurrence is None:
@@ -416,7 +416,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
     if job.version != operation.version:
         return Backfilled(ChangeStatus.OTHER_VERSION)
     nominals = operation.nominals
-    if len(nominals) > limits.MAX_OCCURRENCES_PER_ADVANCE or not all(
+    if len(nominals) > bounds.MAX_OCCURRENCES_PER_ADVANCE or not all(
         0 <= nominal_ms <= store.log_time_ms for nominal_ms in nominals
     ):
         return Backfilled(ChangeStatus.INVALID)

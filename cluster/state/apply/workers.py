@@ -9,7 +9,7 @@ leave nothing behind.
 
 from __future__ import annotations
 
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.declarations import MAX_STORE_USES
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
@@ -30,7 +30,7 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
             return ChangeStatus.UNCHANGED
     elif not is_valid_instruction(name, operation.instruction):
         return ChangeStatus.INVALID
-    elif name not in instructions and len(instructions) >= limits.max_instructions(store.level):
+    elif name not in instructions and len(instructions) >= bounds.max_instructions(store.level):
         return ChangeStatus.FULL
     else:
         instructions.pop(name, None)  # the latest comes last
@@ -41,13 +41,13 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
 
 def is_valid_instruction(worker: str, instruction: str) -> bool:
     """Check a worker name and an instruction."""
-    return 0 < len(worker) <= limits.MAX_WORKER_CHARS and instruction in INSTRUCTIONS
+    return 0 < len(worker) <= bounds.MAX_WORKER_CHARS and instruction in INSTRUCTIONS
 
 
 def serve_queues(store: Store, operation: ServeQueues) -> None:
     """Remember queues for good, until the limit is reached."""
     for queue in operation.queues:
-        if len(store.served) < limits.MAX_SERVED_QUEUES and len(queue) <= limits.MAX_QUEUE_CHARS:
+        if len(store.served) < bounds.MAX_SERVED_QUEUES and len(queue) <= bounds.MAX_QUEUE_CHARS:
             store.served[queue] = None
 
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.sizes import Usage, add_usage
-from timeball.cluster.state.schema.limits import MAX_SETTING
+from timeball.cluster.state.schema.bounds import MAX_SETTING
 from timeball.cluster.state.schema.settings import DEFAULT_BUDGET, Budget
 
 RETENTION_PCT: Final = 50

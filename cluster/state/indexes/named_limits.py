@@ -18,7 +18,7 @@ from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import string_bytes
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.named_limits import (
     Allowance,
     KeyRecord,

@@ -7,8 +7,8 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
+from timeball.cluster.state.schema.bounds import MAX_DURATION_MS
 from timeball.cluster.state.schema.definitions import EXPONENTIAL, FIXED, LINEAR, RetryPolicy
-from timeball.cluster.state.schema.limits import MAX_DURATION_MS
 
 _MAX_STEPS: Final = 1_000
 """Exponential growth stops after this many attempts, which bounds the size of the integers."""

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from timeball.cluster.state.model.rate_meter import RateMeter
+from timeball.cluster.state.schema.bounds import max_requirements
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.settings import QueueSettings
 
 

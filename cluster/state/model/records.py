@@ -26,6 +26,7 @@ from timeball.cluster.state.model.attempts import AttemptRecord as AttemptRecord
 from timeball.cluster.state.model.attempts import Outcome as Outcome
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.durable import ExecutionTable
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import (
@@ -33,7 +34,6 @@ from timeball.cluster.state.schema.durable import (
     TableRecord,  # noqa: F401 — named by a layout
 )
 from timeball.cluster.state.schema.layouts import layout, slots
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 

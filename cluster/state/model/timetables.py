@@ -24,8 +24,8 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
+from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import ALLOW
-from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED

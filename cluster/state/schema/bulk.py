@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 
 KINDS: Final = ("cancel", "empty", "run_now", "retry", "move", "force_cancel")
 CANCEL, EMPTY, RUN_NOW, RETRY, MOVE, FORCE_CANCEL = KINDS  # the last skips clean-ups; level 10

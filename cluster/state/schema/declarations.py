@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMITS, QueueSettings
 
 REMOVED = ""

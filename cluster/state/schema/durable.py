@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from timeball.cluster.state.schema.api_keys import Scope
+from timeball.cluster.state.schema.bounds import MAX_RESULT_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
-from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.named_limits import Acquisition, Uses
 from timeball.cluster.state.schema.streams import Append, Shared, StreamsRecord
 

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.limits import MAX_SETTING
+from timeball.cluster.state.schema.bounds import MAX_SETTING
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import itertools
 
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.api_keys import DIGEST_BYTES, ROLES, ApiKey
 from timeball.cluster.state.schema.definitions import (
     BACKOFFS,
@@ -31,17 +31,17 @@ from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, 
 def is_valid_policy(retry: RetryPolicy) -> bool:
     """Check a retry policy."""
     return (
-        1 <= retry.max_attempts <= limits.MAX_ATTEMPTS
-        and 0 <= retry.initial_ms <= limits.MAX_DURATION_MS
-        and 1 <= retry.multiplier_pct <= limits.MAX_MULTIPLIER_PCT
-        and 0 <= retry.max_ms <= limits.MAX_DURATION_MS
+        1 <= retry.max_attempts <= bounds.MAX_ATTEMPTS
+        and 0 <= retry.initial_ms <= bounds.MAX_DURATION_MS
+        and 1 <= retry.multiplier_pct <= bounds.MAX_MULTIPLIER_PCT
+        and 0 <= retry.max_ms <= bounds.MAX_DURATION_MS
         and 0 <= retry.jitter_pct <= 100
         and retry.backoff in BACKOFFS
         and (retry.backoff == LIST) is (retry.delays_ms != ())
-        and len(retry.delays_ms) <= limits.MAX_DELAYS
-        and all(0 <= delay_ms <= limits.MAX_DURATION_MS for delay_ms in retry.delays_ms)
-        and len(retry.non_retryable_errors) <= limits.MAX_NON_RETRYABLE_ERRORS
-        and all(0 < len(name) <= limits.MAX_ERROR_TYPE_CHARS for name in retry.non_retryable_errors)
+        and len(retry.delays_ms) <= bounds.MAX_DELAYS
+        and all(0 <= delay_ms <= bounds.MAX_DURATION_MS for delay_ms in retry.delays_ms)
+        and len(retry.non_retryable_errors) <= bounds.MAX_NON_RETRYABLE_ERRORS
+        and all(0 < len(name) <= bounds.MAX_ERROR_TYPE_CHARS for name in retry.non_retryable_errors)
     )
 
 
@@ -49,31 +49,31 @@ def is_valid_options(options: Options) -> bool:
     """Check a job's optional settings."""
     workflow = options.workflow
     if workflow is not None and not (
-        0 < workflow.step_count <= limits.MAX_STORED_STEPS
-        and len(workflow.steps) <= limits.MAX_STORED_STEPS_BYTES
+        0 < workflow.step_count <= bounds.MAX_STORED_STEPS
+        and len(workflow.steps) <= bounds.MAX_STORED_STEPS_BYTES
     ):
         return False
     batch = options.batch
     if batch is not None and not (
-        0 < batch.size <= limits.MAX_BATCH_SIZE
-        and 0 <= batch.wait_ms <= limits.MAX_DURATION_MS
-        and len(batch.key) <= limits.MAX_KEY_CHARS
+        0 < batch.size <= bounds.MAX_BATCH_SIZE
+        and 0 <= batch.wait_ms <= bounds.MAX_DURATION_MS
+        and len(batch.key) <= bounds.MAX_KEY_CHARS
     ):
         return False
     debounce = options.debounce
     if debounce is not None and not _is_valid_debounce(debounce, options):
         return False
     return (
-        len(options.concurrency_key) <= limits.MAX_KEY_CHARS
-        and len(options.task) <= limits.MAX_TASK_CHARS
-        and len(options.pin) <= limits.MAX_TAG_CHARS
+        len(options.concurrency_key) <= bounds.MAX_KEY_CHARS
+        and len(options.task) <= bounds.MAX_TASK_CHARS
+        and len(options.pin) <= bounds.MAX_TAG_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)
         and (not options.limits or (are_valid_uses(options.limits) and workflow is None))
-        and 0 <= options.expires_ms <= limits.MAX_TIME_MS
-        and 0 <= options.expires_after_ms <= limits.MAX_DURATION_MS
-        and 0 <= options.cleanup_timeout_ms <= limits.MAX_DURATION_MS
-        and 0 <= options.deadline_ms <= limits.MAX_DURATION_MS
+        and 0 <= options.expires_ms <= bounds.MAX_TIME_MS
+        and 0 <= options.expires_after_ms <= bounds.MAX_DURATION_MS
+        and 0 <= options.cleanup_timeout_ms <= bounds.MAX_DURATION_MS
+        and 0 <= options.deadline_ms <= bounds.MAX_DURATION_MS
     )
 
 
@@ -81,12 +81,12 @@ def _is_valid_debounce(debounce: Debounce, options: Options) -> bool:
     return (
         not (options.expires_ms or options.expires_after_ms)
         and options.workflow is None
-        and len(debounce.digest) <= limits.MAX_FINGERPRINT_BYTES
-        and 0 <= debounce.delay_ms <= limits.MAX_DURATION_MS
-        and 0 <= debounce.max_wait_ms <= limits.MAX_DURATION_MS
-        and len(debounce.key) <= limits.MAX_KEY_CHARS
-        and len(debounce.per) <= limits.MAX_TAGS
-        and all(len(path) <= limits.MAX_TAG_CHARS for path in debounce.per)
+        and len(debounce.digest) <= bounds.MAX_FINGERPRINT_BYTES
+        and 0 <= debounce.delay_ms <= bounds.MAX_DURATION_MS
+        and 0 <= debounce.max_wait_ms <= bounds.MAX_DURATION_MS
+        and len(debounce.key) <= bounds.MAX_KEY_CHARS
+        and len(debounce.per) <= bounds.MAX_TAGS
+        and all(len(path) <= bounds.MAX_TAG_CHARS for path in debounce.per)
     )
 
 
@@ -97,8 +97,8 @@ def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
 
 def _are_tags(tags: tuple[str, ...]) -> bool:
     return not tags or (
-        len(tags) <= limits.MAX_TAGS
-        and all(0 < len(tag) <= limits.MAX_TAG_CHARS for tag in tags)
+        len(tags) <= bounds.MAX_TAGS
+        and all(0 < len(tag) <= bounds.MAX_TAG_CHARS for tag in tags)
         and all(one < other for one, other in itertools.pairwise(tags))
     )
 
@@ -107,15 +107,15 @@ def is_valid_queue(name: str, settings: QueueSettings) -> bool:
     """Check a queue's name and settings."""
     rate = settings.rate_limit
     return (
-        0 < len(name) <= limits.MAX_QUEUE_CHARS
+        0 < len(name) <= bounds.MAX_QUEUE_CHARS
         and settings.state in QUEUE_STATES
-        and 0 <= settings.max_concurrency <= limits.MAX_CONCURRENCY
-        and 0 <= settings.max_concurrency_per_key <= limits.MAX_CONCURRENCY
-        and (rate is None or _is_rate(rate, limits.MAX_RATE))
-        and 0 <= settings.archive_keep_ms <= limits.MAX_SETTING
-        and 0 <= settings.archive_max_bytes <= limits.MAX_SETTING
-        and 0 <= settings.max_pending <= limits.MAX_SETTING
-        and 0 <= settings.max_bytes <= limits.MAX_SETTING
+        and 0 <= settings.max_concurrency <= bounds.MAX_CONCURRENCY
+        and 0 <= settings.max_concurrency_per_key <= bounds.MAX_CONCURRENCY
+        and (rate is None or _is_rate(rate, bounds.MAX_RATE))
+        and 0 <= settings.archive_keep_ms <= bounds.MAX_SETTING
+        and 0 <= settings.archive_max_bytes <= bounds.MAX_SETTING
+        and 0 <= settings.max_pending <= bounds.MAX_SETTING
+        and 0 <= settings.max_bytes <= bounds.MAX_SETTING
     )
 
 
@@ -123,8 +123,8 @@ def are_valid_uses(uses: Uses) -> bool:
     """Check the uses of named limits that a job or an acquisition has."""
     for use in uses:
         if not (
-            0 < len(use.limit) <= limits.MAX_QUEUE_CHARS
-            and len(use.key) <= limits.MAX_KEY_CHARS
+            0 < len(use.limit) <= bounds.MAX_QUEUE_CHARS
+            and len(use.key) <= bounds.MAX_KEY_CHARS
             and 0 <= use.cost <= MAX_COST
         ):
             return False
@@ -134,13 +134,13 @@ def are_valid_uses(uses: Uses) -> bool:
 def is_valid_allowance(allowance: Allowance) -> bool:
     """Check the allowance of a named limit."""
     rate, places = allowance.rate_limit, allowance.max_concurrency
-    return 0 <= places <= limits.MAX_CONCURRENCY and (rate is None or _is_rate(rate, MAX_COST))
+    return 0 <= places <= bounds.MAX_CONCURRENCY and (rate is None or _is_rate(rate, MAX_COST))
 
 
 def _is_rate(rate: RateLimit, highest: int) -> bool:
     return (
         0 < rate.executions <= highest
-        and 0 < rate.per_ms <= limits.MAX_RATE_PERIOD_MS
+        and 0 < rate.per_ms <= bounds.MAX_RATE_PERIOD_MS
         and 0 <= rate.burst <= highest
     )
 
@@ -148,29 +148,29 @@ def _is_rate(rate: RateLimit, highest: int) -> bool:
 def is_valid_api_key(key: ApiKey) -> bool:
     """Check an API key's record."""
     return (
-        0 < len(key.name) <= limits.MAX_QUEUE_CHARS
+        0 < len(key.name) <= bounds.MAX_QUEUE_CHARS
         and len(key.digest) == DIGEST_BYTES
         and 0 < len(key.roles) <= len(ROLES)
         and all(role in ROLES for role in key.roles)
-        and len(key.queues) <= limits.MAX_API_KEY_QUEUES
-        and all(0 < len(pattern) <= limits.MAX_QUEUE_CHARS for pattern in key.queues)
-        and 0 <= key.expires_ms <= limits.MAX_TIME_MS
+        and len(key.queues) <= bounds.MAX_API_KEY_QUEUES
+        and all(0 < len(pattern) <= bounds.MAX_QUEUE_CHARS for pattern in key.queues)
+        and 0 <= key.expires_ms <= bounds.MAX_TIME_MS
     )
 
 
 def is_valid_timetable(timetable: Timetable) -> bool:
     """Check a timetable's sizes and ranges. Its rules are not evaluated here."""
     numbers = (
-        (timetable.start_ms, limits.MAX_TIME_MS),
-        (timetable.until_ms, limits.MAX_TIME_MS),
-        (timetable.max_runs, limits.MAX_SETTING),
-        (timetable.jitter_ms, limits.MAX_DURATION_MS),
-        (timetable.catch_up_window_ms, limits.MAX_DURATION_MS),
-        (timetable.catch_up_limit, limits.MAX_CAUGHT_UP),
+        (timetable.start_ms, bounds.MAX_TIME_MS),
+        (timetable.until_ms, bounds.MAX_TIME_MS),
+        (timetable.max_runs, bounds.MAX_SETTING),
+        (timetable.jitter_ms, bounds.MAX_DURATION_MS),
+        (timetable.catch_up_window_ms, bounds.MAX_DURATION_MS),
+        (timetable.catch_up_limit, bounds.MAX_CAUGHT_UP),
     )
     return (
-        0 < len(timetable.rules) <= limits.MAX_RULES
-        and len(timetable.exclusions) <= limits.MAX_RULES
+        0 < len(timetable.rules) <= bounds.MAX_RULES
+        and len(timetable.exclusions) <= bounds.MAX_RULES
         and timetable.overlap in OVERLAPS
         and timetable.catch_up in CATCH_UP_RULES
         and all(0 <= number <= highest for number, highest in numbers)
@@ -182,14 +182,14 @@ def _is_small(part: Every | Cron | At | Dates | Window) -> bool:
     match part:
         case Every(interval_ms, anchor_ms):
             return (
-                0 < interval_ms <= limits.MAX_DURATION_MS and 0 <= anchor_ms <= limits.MAX_TIME_MS
+                0 < interval_ms <= bounds.MAX_DURATION_MS and 0 <= anchor_ms <= bounds.MAX_TIME_MS
             )
         case At(times_ms):
-            return 0 < len(times_ms) <= limits.MAX_TIMES
+            return 0 < len(times_ms) <= bounds.MAX_TIMES
         case Dates(days, time_zone):
-            return 0 < len(days) <= limits.MAX_TIMES and len(time_zone) <= limits.MAX_KEY_CHARS
+            return 0 < len(days) <= bounds.MAX_TIMES and len(time_zone) <= bounds.MAX_KEY_CHARS
         case Cron(expression, time_zone) | Window(expression, time_zone):
             return (
-                len(expression) <= limits.MAX_EXPRESSION_CHARS
-                and len(time_zone) <= limits.MAX_KEY_CHARS
+                len(expression) <= bounds.MAX_EXPRESSION_CHARS
+                and len(time_zone) <= bounds.MAX_KEY_CHARS
             )

@@ -23,7 +23,8 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
+from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import (
     MAX_CHECKPOINTS,
@@ -32,7 +33,6 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
     TableRecord,
 )
-from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.requests import reply_in
 from timeball.cluster.state.schema.validation import is_valid_options
@@ -167,11 +167,11 @@ class JobLoader:
         else:
             attempts = execution.attempts
             valid = (
-                0 < len(attempts) <= limits.ATTEMPTS_KEPT
+                0 < len(attempts) <= bounds.ATTEMPTS_KEPT
                 and record.token == execution.token <= self._highest_number
                 and (attempts[-1].outcome is Outcome.OPEN) is (execution.state in _HELD)
-                and all(len(one.progress) <= limits.MAX_PROGRESS_BYTES for one in attempts)
-                and all(len(one.output) <= limits.MAX_OUTPUT_BYTES for one in attempts)
+                and all(len(one.progress) <= bounds.MAX_PROGRESS_BYTES for one in attempts)
+                and all(len(one.output) <= bounds.MAX_OUTPUT_BYTES for one in attempts)
             )
         if not valid or (execution.state in TERMINAL) is not (execution.finished_ms > 0):
             name = f"{record.job}-{record.nominal_ms}"
@@ -257,7 +257,7 @@ class JobLoader:
         return self._texts.setdefault(text, text)
 
     def _check_time(self, time_ms: int) -> None:
-        if not 0 <= time_ms <= limits.MAX_TIME_MS:
+        if not 0 <= time_ms <= bounds.MAX_TIME_MS:
             refuse("a time is out of range")
 
 

@@ -31,7 +31,7 @@ from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, LARGE_VALUES
@@ -234,7 +234,7 @@ class SnapshotLoader(JobLoader):
             )
         if header.version != VERSION:
             refuse(f"format version is {header.version}, expected {VERSION}")
-        if header.applied_index < 0 or not 0 <= header.log_time_ms <= limits.MAX_TIME_MS:
+        if header.applied_index < 0 or not 0 <= header.log_time_ms <= bounds.MAX_TIME_MS:
             refuse("position or log time is out of range")
         store = self._store
         store.applied_index = header.applied_index
@@ -291,7 +291,7 @@ class SnapshotLoader(JobLoader):
             record.worker in store.instructions
             or not is_valid_instruction(record.worker, record.instruction)
             or not self._last_instruction_ms <= record.since_ms <= store.log_time_ms
-            or len(store.instructions) >= limits.MAX_INSTRUCTIONS
+            or len(store.instructions) >= bounds.MAX_INSTRUCTIONS
         ):
             refuse(f"the instruction for worker {record.worker!r} is invalid")
         self._last_instruction_ms = record.since_ms
@@ -350,7 +350,7 @@ class SnapshotLoader(JobLoader):
 
     def _key(self, record: KeyRecord) -> None:
         place = window_class(record.window_ms), record.job
-        if not 0 < record.window_ms <= limits.MAX_SETTING or place <= self._last_key:
+        if not 0 < record.window_ms <= bounds.MAX_SETTING or place <= self._last_key:
             refuse("an idempotency key is out of order")
         self._past(record.since_ms)
         self._last_key = place

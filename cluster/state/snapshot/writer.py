@@ -40,13 +40,7 @@ from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot import sections
-from timeball.cluster.state.snapshot.format import (
-    ENDED_JOB,
-    MAGIC,
-    VERSION,
-    CreatedRecord,
-    Header,
-)
+from timeball.cluster.state.snapshot.format import ENDED_JOB, MAGIC, VERSION, CreatedRecord, Header
 from timeball.cluster.state.snapshot.workflows import workflow_records
 from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
 

@@ -16,7 +16,7 @@ from timeball.bench.harness.polling import client_credentials
 from timeball.bench.verify.history import CreateSent, FinalState
 from timeball.bench.verify.run import Run
 from timeball.client import Client
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.timeouts import waiting_for
 
 COMMAND = [str(Path(sys.executable).parent / "timeball"), "bench", "chaos"]
 LIMIT_S = 110

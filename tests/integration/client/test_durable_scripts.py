@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from timeball.client import Client, Retry, Worker, task
 from timeball.client.cli import main
-from timeball.client.durable.script_calls import ScriptCalls
-from timeball.client.durable.script_channel import CHANNEL_VARIABLE, address_of
+from timeball.client.durable.methods.script_calls import ScriptCalls
+from timeball.client.durable.methods.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.runners import CommandRunner
 from timeball.client.runners.process_group import ProcessGroup
 

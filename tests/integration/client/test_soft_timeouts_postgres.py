@@ -6,7 +6,7 @@ import psycopg
 
 from support.tasks import limited
 from timeball.client import Retry, SoftTimeout, Worker
-from timeball.client.handlers.limits.soft_timeouts import LimitedCoroutine
+from timeball.client.handlers.soft_timeout.delivery import LimitedCoroutine
 from timeball.client.testing import VirtualCluster
 
 

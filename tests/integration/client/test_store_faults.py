@@ -18,7 +18,7 @@ from timeball.bench.harness.runner import Runner
 from timeball.client import InvalidRequest, OutcomeUnknown, Unavailable
 from timeball.client.messages import Success
 from timeball.client.store.copies import UNUSED
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.timeouts import in_time
 
 TASKS = int(os.environ.get("STORE_TASKS", "6"))
 IS_FULL = "STORE_TASKS" in os.environ

@@ -331,7 +331,7 @@ async def test_full_and_closed_queues_reject_creates_with_specific_problem_types
 
 async def run_server(config: Path, node: str) -> tuple[int, str]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "timeball.cluster.cli", "server"),
+        *(sys.executable, "-m", "timeball.cluster.cli.server", "server"),
         *("--config", str(config), "--node", node),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
@@ -417,7 +417,7 @@ async def test_data_dir_that_is_a_file_gives_a_clear_error(tmp_path: Path, data_
     )
     (tmp_path / "taken").touch()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
+        *(sys.executable, "-P", "-m", "timeball.cluster.cli.server", "server"),
         *("--config", str(config), "--node", "n1"),
         stderr=asyncio.subprocess.PIPE,
     )
@@ -435,7 +435,7 @@ async def test_dev_runs_a_cluster_until_it_is_interrupted(
     (tmp_path / "queue.py").write_text('raise SystemExit("mine")')
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
-    command = (sys.executable, "-P", "-m", "timeball.cluster.cli", "dev")
+    command = (sys.executable, "-P", "-m", "timeball.cluster.cli.server", "dev")
     process = await asyncio.create_subprocess_exec(
         *command,
         *("--data", str(tmp_path / "data"), "--base-port", str(base)),

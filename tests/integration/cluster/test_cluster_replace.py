@@ -16,7 +16,7 @@ from msgspec import json, msgpack
 
 from timeball.client import Client
 from timeball.client.errors import NotFound
-from timeball.cluster.cli import main
+from timeball.cluster.cli.server import main
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -373,7 +373,7 @@ def raise_level_on(one: LocalCluster) -> None:
 async def run_to_its_end(one: LocalCluster) -> tuple[int | None, str]:
     (name,) = one.names
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "timeball.cluster.cli", "server"),
+        *(sys.executable, "-m", "timeball.cluster.cli.server", "server"),
         *("--config", str(one.config), "--node", name),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

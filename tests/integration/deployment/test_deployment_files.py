@@ -12,7 +12,7 @@ import pytest
 from cloudcoil.models.keda import v1alpha1 as keda
 
 from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
-from timeball.cluster.exit_codes import EXIT_HALTED, EXIT_REMOVED
+from timeball.cluster.server.exit_codes import EXIT_HALTED, EXIT_REMOVED
 
 BIN = Path(sys.executable).parent
 

@@ -5,7 +5,7 @@ from playwright.async_api import expect
 
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
-from timeball.cluster.exit_codes import EXIT_REMOVED
+from timeball.cluster.server.exit_codes import EXIT_REMOVED
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

@@ -2,8 +2,8 @@
 
 from mutants.mutant import Mutant
 
-ACQUISITIONS = "client/durable/acquisitions.py"
-AGENTS = "client/agents/limits.py::ModelLimits"
+ACQUISITIONS = "client/durable/methods/acquisitions.py"
+AGENTS = "client/agents/named_limits.py::ModelLimits"
 
 RULES = (
     Mutant(
@@ -57,7 +57,7 @@ RULES = (
     Mutant(
         "step-overtakes-the-line",
         "A new acquisition waits behind the jobs that wait for its key.",
-        "cluster/api/durable/acquisitions.py::parse_acquire",
+        "cluster/api/endpoints/durable/acquisitions.py::parse_acquire",
         "is_new and services.dispatcher.has_turn(execution, item.name, uses)",
         "is_new",
         ["test_a_cheap_step_does_not_overtake_a_costly_job"],
@@ -65,7 +65,7 @@ RULES = (
     Mutant(
         "large-request-refuses-acquisitions",
         "An acquisition is accepted whatever the size of the other writes in its request.",
-        "cluster/api/durable/acquisitions.py::parse_acquire",
+        "cluster/api/endpoints/durable/acquisitions.py::parse_acquire",
         "astuple(rest) != astuple(bare)",
         "rest != bare",
         ["test_an_acquisition_may_share_its_request_with_a_large_value"],
@@ -73,7 +73,7 @@ RULES = (
     Mutant(
         "branch-waits-for-the-key-of-another",
         "One key never delays another, also within a task.",
-        "client/durable/waits.py::Waits._must_stay",
+        "client/durable/replay/waits.py::Waits._must_stay",
         "return may_stay and",
         "return False and",
         ["test_a_branch_with_a_paused_key_does_not_delay_that_of_another"],

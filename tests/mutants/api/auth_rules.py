@@ -5,8 +5,8 @@ from mutants.mutant import Mutant
 AUTHENTICATOR = "cluster/api/auth/authenticator.py::Authenticator"
 FRESHNESS = "cluster/api/auth/revocation.py::KeyFreshness"
 PRINCIPAL = "cluster/api/auth/permissions.py"
-TASK = "cluster/api/app.py::RequestTask"
-CALL = "cluster/api/call.py"
+TASK = "cluster/api/pipeline/app.py::RequestTask"
+CALL = "cluster/api/calls/call.py"
 ENDPOINTS = "cluster/api/endpoints"
 
 ROLES = ["test_every_endpoint_requires_a_valid_api_key_with_the_right_role"]
@@ -204,7 +204,7 @@ RULES = (
     Mutant(
         "auth-withdrawal-under-another-key",
         "A withdrawal carries the key of its own claim.",
-        "cluster/api/forwarding/claim_release.py::Withdrawals._send_batch",
+        "cluster/api/pipeline/claim_release.py::Withdrawals._send_batch",
         "if item[0][0] == authorization",
         "",
         ["test_claim_withdrawal_is_sent_with_the_api_key_of_its_claim"],

@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "soft-timeout-in-protected-code",
         "A soft timeout is not raised in the worker's own code, or while logging holds a lock.",
-        "client/handlers/limits/soft_timeouts.py::LimitedCall._is_in_task",
+        "client/handlers/soft_timeout/delivery.py::LimitedCall._is_in_task",
         "module.startswith(_PROTECTED)",
         "module.startswith(())",
         ["test_a_soft_timeout_waits_until_a_thread_has_left_protected_code"],
@@ -91,7 +91,7 @@ RULES = (
     Mutant(
         "not-found-from-old-state",
         "A node catches up before it responds 404.",
-        "cluster/api/consistency.py::confirming_not_found",
+        "cluster/api/calls/consistency.py::confirming_not_found",
         "await replica.read(0, strong=True)",
         "pass",
         ["test_node_that_cannot_catch_up_does_not_respond_404"],

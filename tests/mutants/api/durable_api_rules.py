@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-API = "cluster/api/durable"
+API = "cluster/api/endpoints/durable"
 
 RULES = (
     Mutant(
@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "resent-message-reaches-the-next-job",
         "A message that an earlier job of its key has got is a duplicate.",
-        "cluster/api/keyed_messages.py::earlier_recipient",
+        "cluster/api/writes/keyed_messages.py::earlier_recipient",
         "execution.table.has_message(message_id)",
         "False",
         ["test_a_resent_message_does_not_reach_the_next_holder_of_its_key"],

@@ -2,18 +2,18 @@
 
 from mutants.mutant import Mutant
 
-PERFORMER = "client/durable/performer.py::Performer"
-WAITS = "client/durable/waits.py::Waits"
-NAMES = "client/durable/names.py::Names.number"
-INTERRUPTIONS = "client/durable/interruptions.py::Interruptions"
-CHANGES = "client/durable/names.py::Changes"
+CALL_RUNNER = "client/durable/methods/call_runner.py::CallRunner"
+WAITS = "client/durable/replay/waits.py::Waits"
+NAMES = "client/durable/record/names.py::Names.number"
+INTERRUPTIONS = "client/durable/replay/interruptions.py::Interruptions"
+CHANGES = "client/durable/record/names.py::Changes"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
     Mutant(
         "replay-runs-a-stored-checkpoint",
         "The function of a stored checkpoint does not run again.",
-        f"{PERFORMER}._finish",
+        f"{CALL_RUNNER}._finish",
         "if is_new := not any(table.is_settled(call.name) for call in calls):",
         "table.stored.pop(calls[0].name, None)\n            if is_new := True:",
         ["test_a_task_resumes_with_its_stored_values_and_uses_one_attempt"],
@@ -37,7 +37,7 @@ RULES = (
     Mutant(
         "replay-succeeds-after-its-steps-were-undone",
         "The error of a checkpoint is stored before the task goes on.",
-        f"{PERFORMER}._settle",
+        f"{CALL_RUNNER}._settle",
         "await self.errors.store(self.raised, blocking)",
         "pass",
         ["test_a_resumed_saga_takes_the_same_path"],
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "replay-succeeds-after-another-branch-undid-its-steps",
         "An error is marked before another branch goes on, so that its reaction is noticed.",
-        f"{PERFORMER}.admit",
+        f"{CALL_RUNNER}.admit",
         "self.raised.note_effect()",
         "pass",
         ["test_a_task_cannot_succeed_after_another_branch_has_undone_its_steps"],
@@ -53,7 +53,7 @@ RULES = (
     Mutant(
         "pool-goes-on-from-an-error-that-is-not-stored",
         "An error that the task has taken from a pool is stored before the pool's later work.",
-        "client/durable/raised.py::_may_know_in_pool",
+        "client/durable/record/raised.py::_may_know_in_pool",
         "later.tick > read and ",
         "False and ",
         ["test_a_caught_error_is_stored_before_later_work_of_a_pool"],
@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "handover-hides-an-error",
         "A stopping worker does not suspend a run that is handling an error.",
-        f"{PERFORMER}._should_hand_over",
+        f"{CALL_RUNNER}._should_hand_over",
         "sys.exception() is None",
         "True",
         ["test_a_run_that_is_handling_an_error_is_not_handed_over"],
@@ -69,7 +69,7 @@ RULES = (
     Mutant(
         "handover-of-a-run-that-cannot-resume",
         "A stopping worker does not suspend a run whose stored error cannot be raised again.",
-        f"{PERFORMER}._should_hand_over",
+        f"{CALL_RUNNER}._should_hand_over",
         "not self.errors.can_resume or ",
         "",
         ["test_a_run_that_could_not_resume_is_not_handed_over"],
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "handover-rolls-back-stored-checkpoints",
         "A stopping worker does not suspend a run inside a Django transaction.",
-        f"{PERFORMER}._should_hand_over",
+        f"{CALL_RUNNER}._should_hand_over",
         "blocking and django_transactions()",
         "False",
         ["test_tasks_see_the_rows_of_a_django_test"],
@@ -85,7 +85,7 @@ RULES = (
     Mutant(
         "replay-stores-after-a-suspension",
         "A handler that has caught its suspension stores nothing more.",
-        "client/durable/decision.py::Decision.raise_if_stopped",
+        "client/durable/record/decision.py::Decision.raise_if_stopped",
         "if not blocking and",
         "return\n        if not blocking and",
         ["test_a_suspension_passes_except_exception_and_skips_a_checkpoint_in_finally"],
@@ -133,7 +133,7 @@ RULES = (
     Mutant(
         "replay-forgets-a-cancellation",
         "A cancelled call is stored before the task goes on.",
-        f"{PERFORMER}._note_unfinished",
+        f"{CALL_RUNNER}._note_unfinished",
         "self._interruptions.note_cancelled(call, task)",
         "pass",
         ["test_a_replay_in_which_nothing_cancels_the_call_fails_before_its_next_effect"],
@@ -173,7 +173,7 @@ RULES = (
     Mutant(
         "race-is-not-recorded",
         "The order in which a task has seen its outcomes is stored before its next effect.",
-        "client/durable/order.py::RecordedOrder.add",
+        "client/durable/replay/order.py::RecordedOrder.add",
         "self._unstored.append([name, after])",
         "pass",
         ["test_a_message_that_was_stored_first_but_seen_second_stays_second"],
@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "race-trusts-a-repeated-write",
         "The table's order does not stand for a value that has overtaken a repeated write.",
-        "client/durable/order.py::RecordedOrder.add",
+        "client/durable/replay/order.py::RecordedOrder.add",
         " or name in self._table.unordered",
         "",
         ["test_a_value_whose_acknowledgement_was_lost_stays_behind_a_later_one"],
@@ -189,7 +189,7 @@ RULES = (
     Mutant(
         "replay-waits-for-the-order-past-a-time-limit",
         "A replay gives up on a recorded outcome before a time limit expires.",
-        "client/durable/turns.py::Turns.patience_s",
+        "client/durable/replay/sequencer.py::Turns.patience_s",
         "limit_s / 2",
         "math.inf",
         ["test_a_replay_gives_up_on_a_removed_call_before_a_time_limit"],
@@ -197,7 +197,7 @@ RULES = (
     Mutant(
         "first-prefers-the-first-argument",
         "The wait that has ended first wins, however late the execution resumes.",
-        f"{PERFORMER}._choose_winner",
+        f"{CALL_RUNNER}._choose_winner",
         "table.stored[call.name].end_ms",
         "0",
         ["test_the_earlier_message_wins_in_every_replay_and_the_other_stays_unread"],
@@ -214,14 +214,14 @@ RULES = (
         "restart-drops-an-unseen-message",
         "A restart first withdraws the receives that have not returned.",
         "client/durable/run.py::DurableRun.restart",
-        "self._interruptions.queue_withdrawals(self._performer.limits.made)",
+        "self._interruptions.queue_withdrawals(self._call_runner.limits.made)",
         "pass",
         ["test_a_restart_keeps_the_message_of_a_receive_that_has_timed_out"],
     ),
     Mutant(
         "limit-starts-over-after-first",
         "A timer has the same name whichever wait of `first` has won.",
-        f"{PERFORMER}.first",
+        f"{CALL_RUNNER}.first",
         "calls[0].name, task, winner.name",
         "winner.name, task",
         ["test_a_limit_holds_whichever_wait_of_first_wins"],
@@ -229,7 +229,7 @@ RULES = (
     Mutant(
         "branch-cancels-a-block-before-its-replay",
         "No outcome gets its turn while a replay refreshes the deadline of a block.",
-        "client/durable/time_limits.py::TimeLimits.enter",
+        "client/durable/replay/time_limits.py::TimeLimits.enter",
         "nullcontext() if blocking else self.waits.turns.paused()",
         "nullcontext()",
         ["test_a_block_replays_its_calls_before_another_branch_cancels_it"],
@@ -237,7 +237,7 @@ RULES = (
     Mutant(
         "limit-is-lost-silently",
         "A stored deadline that a replay does not find causes a warning.",
-        f"{PERFORMER}._warn_of_unreached",
+        f"{CALL_RUNNER}._warn_of_unreached",
         "self._interruptions.warn_of_unfound()",
         "pass",
         ["test_a_limit_that_a_replay_does_not_find_again_is_warned_of"],
@@ -245,7 +245,7 @@ RULES = (
     Mutant(
         "finished-block-expires",
         "A block that has finished in time does not expire in a replay.",
-        "client/durable/time_limits.py::TimeLimit._close",
+        "client/durable/replay/time_limits.py::TimeLimit._close",
         "ended, self.name, drop=[self.call.name]",
         '"$unused", self.name',
         ["test_a_block_that_has_finished_never_expires_in_a_replay"],
@@ -253,7 +253,7 @@ RULES = (
     Mutant(
         "limit-expires-before-its-replay",
         "A limit expires only after its block has replayed its stored calls.",
-        "client/durable/time_limits.py::TimeLimit._check",
+        "client/durable/replay/time_limits.py::TimeLimit._check",
         "self._has_caught_up(timer)",
         "True",
         ["test_a_replay_expires_only_after_it_has_repeated_what_the_block_had_done"],
@@ -261,7 +261,7 @@ RULES = (
     Mutant(
         "unmade-call-extends-a-limit",
         "A stored call that a replay does not make does not keep a limit from expiring.",
-        "client/durable/time_limits.py::TimeLimit._is_behind",
+        "client/durable/replay/time_limits.py::TimeLimit._is_behind",
         " and not self._is_only_in_calls(timer)",
         "",
         ["test_a_stored_call_that_the_replay_does_not_make_does_not_extend_a_limit"],
@@ -269,7 +269,7 @@ RULES = (
     Mutant(
         "overtaken-branch-loses-a-limit",
         "A library's limit finds its deadline whichever branch of its block makes the first call.",
-        "client/durable/interruptions.py::Interruptions.timers_around",
+        "client/durable/replay/interruptions.py::Interruptions.timers_around",
         "self._is_misnamed(timer, name, timers)",
         "False",
         ["test_a_limit_holds_if_a_skipped_request_changes_its_first_call"],
@@ -277,7 +277,7 @@ RULES = (
     Mutant(
         "surplus-call-takes-a-later-value",
         "A call that the first run did not reach before its limit takes no number.",
-        "client/durable/time_limits.py::TimeLimits.name_if_surplus",
+        "client/durable/replay/time_limits.py::TimeLimits.name_if_surplus",
         "limit.is_overdue()",
         "False",
         ["test_a_replay_that_is_faster_expires_at_the_same_place"],
@@ -285,7 +285,7 @@ RULES = (
     Mutant(
         "step-begins-after-a-cancel",
         "No step begins after a checkpoint that was stored later than the cancel.",
-        "cluster/api/durable/checkpoints.py::_with_interruption",
+        "cluster/api/endpoints/durable/checkpoints.py::_with_interruption",
         "cancel_requested=True",
         "cancel_requested=False",
         ["test_no_step_begins_after_a_checkpoint_that_was_stored_after_the_cancel"],
@@ -293,7 +293,7 @@ RULES = (
     Mutant(
         "first-checkpoint-skips-the-cleanup",
         "A task that is cancelled in its first checkpoint still cleans up.",
-        "client/durable/interruptions.py::Cleanup.store_interrupted",
+        "client/durable/replay/interruptions.py::Cleanup.store_interrupted",
         "not self._table.stored",
         "False",
         ["test_an_async_checkpoint_stops_at_once_and_the_cleanup_runs"],
@@ -317,7 +317,7 @@ RULES = (
     Mutant(
         "replay-guesses-what-an-error-held",
         "A replay that reads a part of an error that was not stored fails.",
-        "client/durable/error_copies.py::StandIn.__getattr__",
+        "client/durable/record/error_copies.py::StandIn.__getattr__",
         'self._fail(f"{self._place}.{name}")',
         "return None",
         ["test_a_replay_that_reads_what_was_not_stored_fails_even_if_it_catches_that"],
@@ -325,7 +325,7 @@ RULES = (
     Mutant(
         "replay-enqueues-beyond-an-expiry",
         "A replay makes no change that a time limit has prevented.",
-        "client/durable/new_changes.py::stop_if_unreached",
+        "client/durable/methods/new_changes.py::stop_if_unreached",
         "if limit.must_expire()",
         "if False",
         ["test_a_faster_replay_makes_no_change_that_an_expiry_has_prevented"],
@@ -333,7 +333,7 @@ RULES = (
     Mutant(
         "cleanup-enqueues-beyond-the-cancel",
         "A clean-up makes no change that the cancellation has prevented.",
-        "client/durable/new_changes.py::stop_if_unreached",
+        "client/durable/methods/new_changes.py::stop_if_unreached",
         "not cleanup.allows_new(is_thread)",
         "False",
         ["test_a_cleanup_makes_no_change_that_the_cancellation_has_prevented"],
@@ -341,7 +341,7 @@ RULES = (
     Mutant(
         "leftover-receive-takes-a-message",
         "A receive that an expired block leaves behind takes no message.",
-        "client/durable/time_limits.py::TimeLimit._cancel_waits",
+        "client/durable/replay/time_limits.py::TimeLimit._cancel_waits",
         "not task.cancelling()",
         "False",
         ["test_a_receive_that_an_expired_block_leaves_behind_takes_no_message"],
@@ -365,7 +365,7 @@ RULES = (
     Mutant(
         "lost-time-limit-holds-a-call",
         "A replay that cannot suspend gives up on a time limit that it does not set again.",
-        "client/durable/interruptions.py::Interruptions._give_up_if_lost",
+        "client/durable/replay/interruptions.py::Interruptions._give_up_if_lost",
         "timer in found or not self.must_expire(timer)",
         "timer",
         ["test_a_call_that_a_removed_time_limit_had_cancelled_fails_the_replay"],
@@ -373,7 +373,7 @@ RULES = (
     Mutant(
         "removed-call-extends-a-limit-behind-an-event",
         "A limit gives up on a stored call although its block is not known to rest.",
-        "client/durable/time_limits.py::TimeLimit._has_caught_up",
+        "client/durable/replay/time_limits.py::TimeLimit._has_caught_up",
         " and not self._has_had_time()",
         "",
         ["test_a_removed_call_does_not_extend_a_limit_whose_block_waits_for_an_event"],
@@ -381,7 +381,7 @@ RULES = (
     Mutant(
         "limit-gives-up-on-a-message",
         "A limit does not give up early on a receive that has a message.",
-        "client/durable/time_limits.py::TimeLimit._has_had_time",
+        "client/durable/replay/time_limits.py::TimeLimit._has_had_time",
         " or x.message_id",
         "",
         ["test_a_limit_waits_for_a_branch_that_was_slow_before_or_has_a_message"],
@@ -389,7 +389,7 @@ RULES = (
     Mutant(
         "slow-replay-never-cleans-up",
         "A replay that is too slow is cancelled while there is time to clean up.",
-        "client/durable/interruptions.py::Cleanup.cancel_early",
+        "client/durable/replay/interruptions.py::Cleanup.cancel_early",
         "task.cancel(WHY)",
         "pass",
         ["test_a_plain_sleep_does_not_keep_a_replay_from_cleaning_up"],
@@ -397,7 +397,7 @@ RULES = (
     Mutant(
         "slow-replay-interrupts-its-cleanup",
         "A replay that is in a `finally` block is not cancelled for being slow.",
-        "client/durable/interruptions.py::Cleanup.cancel_early",
+        "client/durable/replay/interruptions.py::Cleanup.cancel_early",
         " or self._allowed",
         "",
         ["test_a_slow_replay_gets_to_its_place_and_a_slow_finally_block_finishes"],
@@ -405,7 +405,7 @@ RULES = (
     Mutant(
         "library-limit-starts-over-behind-an-event",
         "A library's limit that is over fires although its block is not known to rest.",
-        "client/durable/interruptions.py::Interruptions.watch_held",
+        "client/durable/replay/interruptions.py::Interruptions.watch_held",
         "timer not in self._watched",
         "False",
         ["test_a_limit_whose_block_cannot_suspend_does_not_start_over"],
@@ -413,7 +413,7 @@ RULES = (
     Mutant(
         "library-limit-fires-before-its-replay",
         "Such a limit fires only after the stored calls are replayed.",
-        "client/durable/interruptions.py::Interruptions._has_replayed_for",
+        "client/durable/replay/interruptions.py::Interruptions._has_replayed_for",
         " or not self.made.issuperset(calls)",
         "",
         ["test_a_limit_whose_block_cannot_suspend_does_not_start_over"],
@@ -421,7 +421,7 @@ RULES = (
     Mutant(
         "expired-block-forgets-a-patch",
         "A patch that was answered before its block expired keeps its answer.",
-        "client/durable/patches.py::Patches.answer",
+        "client/durable/methods/patches.py::Patches.answer",
         " and self._places[x.expiry] < place",
         "",
         ["test_a_patch_after_the_last_call_of_an_expired_block_keeps_its_answer"],

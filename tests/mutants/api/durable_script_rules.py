@@ -22,7 +22,7 @@ RULES = (
     Mutant(
         "script-stores-a-failed-command",
         "The output of a checkpoint's command is stored only if the command succeeds.",
-        "client/durable/script_calls.py::ScriptCalls._checkpoint",
+        "client/durable/methods/script_calls.py::ScriptCalls._checkpoint",
         "if ran.code:",
         "if False:",
         ["test_checkpoints_keep_bytes_number_repeats_and_pass_failures_on"],

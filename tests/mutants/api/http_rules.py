@@ -2,10 +2,10 @@
 
 from mutants.mutant import Mutant
 
-FORWARD = "cluster/api/forwarding/forwarder.py"
-WITHDRAWALS = "cluster/api/forwarding/claim_release.py"
-FRESHNESS = "cluster/api/consistency.py"
-APP = "cluster/api/app.py"
+FORWARD = "cluster/api/pipeline/forwarder.py"
+WITHDRAWALS = "cluster/api/pipeline/claim_release.py"
+FRESHNESS = "cluster/api/calls/consistency.py"
+APP = "cluster/api/pipeline/app.py"
 HEADS = "cluster/http/head_cache.py"
 
 RULES = (
@@ -28,7 +28,7 @@ RULES = (
     Mutant(
         "write-waits-for-a-turn",
         "A write is never repeated to save the memory of its response.",
-        "cluster/api/app.py::RequestTask._reserve",
+        "cluster/api/pipeline/app.py::RequestTask._reserve",
         " or self._route.write",
         "",
         ["test_write_is_never_repeated_and_its_dropped_response_is_reported_undelivered"],
@@ -84,7 +84,7 @@ RULES = (
     Mutant(
         "render-error-strands-other-requests",
         "An error in one response leaves no other request waiting forever.",
-        "cluster/api/app.py::ApiApplication._finish_settled",
+        "cluster/api/pipeline/app.py::ApiApplication._finish_settled",
         "task.cancel()",
         "pass",
         ["test_error_while_rendering_deferred_responses_aborts_their_connections"],
@@ -92,7 +92,7 @@ RULES = (
     Mutant(
         "large-response-waits-for-the-batch",
         "A large response does not wait for others to be rendered.",
-        "cluster/api/app.py::ApiApplication._finish_settled",
+        "cluster/api/pipeline/app.py::ApiApplication._finish_settled",
         "size >= RENDER_BATCH_BYTES or ",
         "",
         ["test_small_deferred_responses_are_batched_and_large_ones_sent_at_once"],
@@ -172,7 +172,7 @@ RULES = (
     Mutant(
         "non-text-header-is-forwarded",
         "A header that is not valid text is rejected or dropped, never forwarded.",
-        "cluster/api/forwarding/forwarder.py::_forwarded_headers",
+        "cluster/api/pipeline/forwarder.py::_forwarded_headers",
         "if not _is_text(value)",
         "if False",
         ["test_header_that_is_not_valid_text_is_not_forwarded"],
@@ -261,7 +261,7 @@ RULES = (
     Mutant(
         "disconnect-cancels-a-write",
         "A fully received write is committed even if its client disconnects.",
-        "cluster/runtime/promise.py::Promise.abandon",
+        "cluster/runtime/inline_future.py::Promise.abandon",
         "self._watcher = None",
         "self._watcher, self._done = None, True",
         ["test_abandoned_proposal_is_still_written"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 TLS = "cluster/http/tls.py::TlsLayer"
-ORIGINS = "cluster/api/origins.py"
+ORIGINS = "cluster/api/auth/origins.py"
 OTHER_ORIGIN = ["test_a_request_from_another_origin_is_rejected_before_its_handler"]
 
 RULES = (
@@ -58,7 +58,7 @@ RULES = (
     Mutant(
         "leader-is-not-verified",
         "A follower forwards only to a leader whose certificate is valid for its host.",
-        "cluster/api/forwarding/forwarder.py::Forwarder._send",
+        "cluster/api/pipeline/forwarder.py::Forwarder._send",
         "True if self._tls_context is None else self._tls_context()",
         "False",
         ["test_nothing_is_forwarded_to_a_leader_with_the_wrong_certificate"],
@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "form-post-from-another-origin",
         "A request with another Origin is rejected.",
-        "cluster/api/app.py::ApiApplication.check_origin",
+        "cluster/api/pipeline/app.py::ApiApplication.check_origin",
         '"origin" in headers or ',
         "",
         OTHER_ORIGIN,
@@ -90,7 +90,7 @@ RULES = (
     Mutant(
         "rebound-host-name",
         "With allowed_hosts, any other host name is rejected.",
-        "cluster/api/app.py::ApiApplication.check_origin",
+        "cluster/api/pipeline/app.py::ApiApplication.check_origin",
         " or self._checks_host",
         "",
         ["test_allowed_hosts_rejects_a_dns_rebinding_host_name"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 SCOPE = "cluster/services/scope.py"
-DECLARE = "cluster/api/declarations/queues.py::_declare_limit"
+DECLARE = "cluster/api/endpoints/declarations/queues.py::_declare_limit"
 HIDDEN = ["test_key_learns_nothing_of_other_limits"]
 REPLAYS = ["test_key_cannot_replay_a_job_that_has_another_limit"]
 
@@ -11,7 +11,7 @@ RULES = (
     Mutant(
         "limit-api-key-unchecked",
         "A new job may name only the limits that the API key was given.",
-        "cluster/api/parsing/limits.py::parse_uses",
+        "cluster/api/parsing/named_limits.py::parse_uses",
         'call.require_limit(use.name, f"{field}[{place}].name")',
         "pass",
         ["test_key_creates_jobs_only_with_the_limits_that_it_was_given"],
@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "limit-of-schedule-dropped-by-key",
         "A key cannot replace a schedule whose limit it was not given.",
-        "cluster/api/workflows/scheduled.py::parse_put",
+        "cluster/api/writes/scheduled_workflows.py::parse_put",
         "parser.call.require_limits_of(job)",
         "pass",
         ["test_key_cannot_change_or_start_a_schedule_that_has_another_limit"],
@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "limit-shown-in-job",
         "A job's view leaves out the limits that the key was not given.",
-        "cluster/services/limits.py::visible_uses",
+        "cluster/services/named_limits.py::visible_uses",
         " if call.may_use_limit(use.limit)",
         "",
         HIDDEN,
@@ -51,7 +51,7 @@ RULES = (
     Mutant(
         "limit-shown-in-wait",
         "The reason for a wait names no limit that the key was not given.",
-        "cluster/services/limits.py::limit_waits",
+        "cluster/services/named_limits.py::limit_waits",
         "call.may_use_limit(one.name)",
         "True",
         HIDDEN,
@@ -59,7 +59,7 @@ RULES = (
     Mutant(
         "limit-cost-never-fits",
         "A cost above its key's allowance is refused.",
-        "cluster/api/parsing/limits.py::parse_uses",
+        "cluster/api/parsing/named_limits.py::parse_uses",
         "if cost > max_cost:",
         "if False:",
         ["test_cost_that_can_never_fit_is_refused_unless_its_key_allows_more"],
@@ -91,7 +91,7 @@ RULES = (
     Mutant(
         "limit-key-shows-secret",
         "A key that contains a sensitive argument is not sent in clear.",
-        "client/tasks/limits.py::limits_of_call",
+        "client/tasks/named_limits.py::limits_of_call",
         "if parameters.sensitive:",
         "if False:",
         ["test_sensitive_argument_is_never_a_key_in_clear"],

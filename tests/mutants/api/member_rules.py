@@ -3,9 +3,9 @@
 from mutants.mutant import Mutant
 
 ENDPOINTS = "cluster/api/endpoints/members.py"
-FORWARDER = "cluster/api/forwarding/forwarder.py::Forwarder"
+FORWARDER = "cluster/api/pipeline/forwarder.py::Forwarder"
 HISTORY = "cluster/api/endpoints/members.py"
-MONITOR = "cluster/node_health/monitor.py::HealthMonitor"
+MONITOR = "cluster/health/node_health.py::HealthMonitor"
 
 WITHDRAWAL = "test_stopping_node_withdraws_a_claim_at_its_leader_before_the_client_can_retry"
 
@@ -21,7 +21,7 @@ RULES = (
     Mutant(
         "members-any-response-is-the-node",
         "An address counts only if the node itself responds there.",
-        "cluster/node_health/probes.py::Probe._is_target",
+        "cluster/health/probes.py::Probe._is_target",
         "response.body == expected",
         "True",
         ["test_new_node_has_no_vote_while_its_http_address_is_wrong"],
@@ -29,7 +29,7 @@ RULES = (
     Mutant(
         "members-forwarded-to-another-program",
         "No request or key is forwarded to an address at which something else responds.",
-        "cluster/group.py::RaftGroup.leader_url",
+        "cluster/server/group.py::RaftGroup.leader_url",
         " or self.roster.health.is_foreign(leader)",
         "",
         ["test_follower_is_ready_only_while_it_can_forward"],
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "members-new-cluster-serves-at-the-first-level",
         "A new cluster raises its feature level before it serves.",
-        "cluster/upgrade.py::FeatureLevelUpgrader._serve_unless_raising",
+        "cluster/maintenance/upgrade.py::FeatureLevelUpgrader._serve_unless_raising",
         "may_wait and _awaited",
         "False and _awaited",
         ["test_new_cluster_has_every_feature_once_its_leader_is_ready"],
@@ -69,7 +69,7 @@ RULES = (
     Mutant(
         "members-promoted-without-history",
         "A new node gets its vote only once it has the history.",
-        "cluster/group.py::RaftGroup._has_history",
+        "cluster/server/group.py::RaftGroup._has_history",
         "self.archive is None or self.archive.has_settled()",
         "True",
         ["test_new_node_has_no_vote_and_is_not_ready_until_it_has_the_history"],
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "members-ready-without-vote",
         "A node is not ready before its promotion.",
-        "cluster/group.py::RaftGroup.ready",
+        "cluster/server/group.py::RaftGroup.ready",
         "not self.roster.votes(self._name)",
         "False",
         ["test_new_node_has_no_vote_and_is_not_ready_until_it_has_the_history"],
@@ -112,7 +112,7 @@ RULES = (
     Mutant(
         "members-grown-node-trusts-its-clock",
         "A node that began alone stops following its own clock steps once it has peers.",
-        "cluster/group.py::RaftGroup.on_members",
+        "cluster/server/group.py::RaftGroup.on_members",
         "len(members.nodes) > 1",
         "False",
         ["test_node_that_was_alone_ignores_its_own_clock_step_once_it_has_peers"],
@@ -120,7 +120,7 @@ RULES = (
     Mutant(
         "join-marker-is-ignored",
         "An emptied node whose cluster has changed starts no new one, whatever its file says.",
-        "cluster/cli.py::_run_node",
+        "cluster/cli/server.py::_run_node",
         "replace(settings, join=True) if marked else settings",
         "settings",
         ["test_emptied_first_node_with_its_original_file_starts_no_second_cluster"],

@@ -8,7 +8,7 @@ RULES = (
     Mutant(
         "a-derived-view-halts-the-node",
         "An exception in a derived view does not halt the node.",
-        "cluster/derived.py::_Contained.on_applied",
+        "cluster/derived/failures.py::_Contained.on_applied",
         "self._views.failed(self._view, error, self._drop)",
         "raise",
         ["test_view_that_fails_is_rebuilt_and_reported"],
@@ -16,7 +16,7 @@ RULES = (
     Mutant(
         "a-failed-view-is-kept",
         "A derived view that has raised is dropped.",
-        "cluster/derived.py::DerivedViews._drop",
+        "cluster/derived/failures.py::DerivedViews._drop",
         "drop()",
         "pass",
         ["test_view_that_fails_is_rebuilt_and_reported"],
@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "a-failed-rebuild-is-not-repeated",
         "A view whose rebuild fails is rebuilt again.",
-        "cluster/derived.py::DerivedViews._drop",
+        "cluster/derived/failures.py::DerivedViews._drop",
         "asyncio.get_running_loop().call_later(RETRY_S, self._drop, view, drop)",
         "pass",
         ["test_roster_that_fails_at_a_change_of_the_members_catches_up"],
@@ -40,7 +40,7 @@ RULES = (
     Mutant(
         "log-text-is-not-escaped",
         "Text quoted in a log message cannot start a record of its own.",
-        "client/logs.py::TextFormatter.format",
+        "client/runtime/logs.py::TextFormatter.format",
         "map(printable, lines)",
         "lines",
         ["test_quoted_text_cannot_forge_a_text_log_record"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-PATCHES = "client/durable/patches.py::Patches"
+PATCHES = "client/durable/methods/patches.py::Patches"
 WAITERS = "cluster/state/apply/durable/waiters.py"
 TABLE = "cluster/history/continuations.py"
 OVERDRAFT = "cluster/state/apply/durable/overdraft.py"
@@ -46,7 +46,7 @@ RULES = (
     Mutant(
         "patch-answer-is-lost-with-a-failure",
         "A failed attempt stores its patches together with the enqueues that followed them.",
-        "client/durable/table.py::CheckpointTable.store_changes",
+        "client/durable/record/table.py::CheckpointTable.store_changes",
         "not name.startswith(PATCH)",
         "True",
         ["test_an_enqueue_before_a_failure_shows_which_code_has_passed"],
@@ -145,7 +145,7 @@ RULES = (
     Mutant(
         "asker-waits-for-room-in-its-slot",
         "A task whose request finds no room suspends, because its recipient may need the slot.",
-        "client/durable/requests.py::ask",
+        "client/durable/methods/requests.py::ask",
         '"wait_for_room": False',
         '"wait_for_room": True',
         ["test_an_ask_without_room_leaves_its_slot_to_the_recipient"],
@@ -169,7 +169,7 @@ RULES = (
     Mutant(
         "continuation-takes-the-edited-limits",
         "The continuation of a schedule's run has the limits of that run's payload.",
-        "cluster/api/durable/continuations.py::_propose",
+        "cluster/api/endpoints/durable/continuations.py::_propose",
         "options_of(ended)",
         "ended.job.options",
         ["test_a_continued_run_of_an_edited_schedule_has_the_limits_of_its_payload"],
@@ -228,7 +228,7 @@ RULES = (
     Mutant(
         "continuation-loses-its-version",
         "A continuation of a pinned run stays on that version.",
-        "cluster/api/durable/continuations.py::_pin_of",
+        "cluster/api/endpoints/durable/continuations.py::_pin_of",
         "Pin(ended.version) if ended.version else None",
         "None",
         ["test_a_continuation_stays_on_its_version_unless_another_is_named"],

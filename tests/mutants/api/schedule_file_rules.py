@@ -2,8 +2,8 @@
 
 from mutants.mutant import Mutant
 
-RECONCILER = "cluster/api/declarations/reconcile.py::Reconciler"
-RULES_OF_OWNERS = "client/schedule_rules.py"
+RECONCILER = "cluster/api/writes/declarations/reconcile.py::Reconciler"
+RULES_OF_OWNERS = "client/definitions/schedule_rules.py"
 COMMAND = "client/runners/job_command.py"
 
 RULES = (

@@ -149,7 +149,7 @@ RULES = (
     Mutant(
         "store-gives-a-stored-message-to-any-worker",
         "A write returns a reference only to a worker that can load it.",
-        "cluster/api/durable/checkpoints.py::_render_write",
+        "cluster/api/endpoints/durable/checkpoints.py::_render_write",
         "not loads_values(call.request)",
         "False",
         ["test_such_a_worker_is_refused_a_stored_message"],
@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "store-loses-a-checkpoint-to-a-soft-timeout",
         "A soft timeout during an outage of the store does not repeat a finished function.",
-        "client/handlers/limits/soft_timeouts.py::LimitedCoroutine._cancel",
+        "client/handlers/soft_timeout/delivery.py::LimitedCoroutine._cancel",
         "self._context.notes.get(_DEFERRALS_NOTE)",
         "False",
         ["test_a_soft_timeout_waits_until_a_finished_checkpoint_is_stored"],

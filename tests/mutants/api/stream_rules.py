@@ -2,11 +2,11 @@
 
 from mutants.mutant import Mutant
 
-WRITER = "client/durable/streams.py::StreamWriter"
+WRITER = "client/durable/record/streams.py::StreamWriter"
 STATE = "cluster/state/apply/durable/streams.py"
 APPEND = f"{STATE}::append"
-REPEATS = "client/durable/repeats.py::Repeats.new_items"
-READER = "cluster/api/durable/streams.py::_Reader"
+REPEATS = "client/durable/record/repeats.py::Repeats.new_items"
+READER = "cluster/api/endpoints/durable/streams.py::_Reader"
 ORDER = ["test_items_are_stored_before_the_checkpoint_and_the_completion_that_follow"]
 AWAY = ["test_a_reader_that_was_away_learns_of_a_discard_from_another_node"]
 
@@ -118,7 +118,7 @@ RULES = (
     Mutant(
         "stream-keeps-a-handled-failure",
         "The items of a failed call are discarded before the next checkpoint.",
-        "client/durable/table.py::CheckpointTable.write",
+        "client/durable/record/table.py::CheckpointTable.write",
         "self.streams.discard_failed()",
         "pass",
         ["test_the_items_of_a_child_whose_result_is_not_used_are_discarded"],
@@ -134,7 +134,7 @@ RULES = (
     Mutant(
         "stream-is-overtaken-by-a-checkpoint",
         "Items are stored before the checkpoint that follows them.",
-        "client/durable/table.py::CheckpointTable.write",
+        "client/durable/record/table.py::CheckpointTable.write",
         "await self.streams.flush(blocking)",
         "pass",
         ORDER,

@@ -182,7 +182,7 @@ RULES = (
     Mutant(
         "failed-leader-operation-is-dropped",
         "The leader retries its own operations when they fail.",
-        "cluster/dispatch/outbox.py::Outbox._retry",
+        "cluster/dispatch/proposal_batcher.py::ProposalBatcher._retry",
         "self.put(item)",
         "pass",
         ["test_failed_lease_expiry_proposal_is_retried"],

@@ -119,7 +119,7 @@ RULES = (
     Mutant(
         "durable-short-sleep-ends-early",
         "A sleep that stays in its worker lasts its whole duration.",
-        "client/durable/waits.py::Waits.stay",
+        "client/durable/replay/waits.py::Waits.stay",
         "> 1e-6",
         "> 5",
         ["test_short_sleeps_end_on_time_without_a_suspension"],
@@ -207,7 +207,7 @@ RULES = (
     Mutant(
         "durable-slow-batch-is-repeated-whole",
         "A batch of checkpoints that gets no response is sent again in smaller ones.",
-        "client/durable/batch_writer.py::CheckpointWriter._send",
+        "client/durable/record/batch_writer.py::CheckpointWriter._send",
         "max(len(batch) // 2, 1)",
         "MAX_BATCH",
         ["test_batch_of_checkpoints_that_times_out_is_sent_again_in_smaller_ones"],

@@ -90,7 +90,7 @@ RULES = (
     Mutant(
         "task-fails-after-a-server-upgrade",
         "A worker that could not name its tasks releases those that it lacks.",
-        "client/older_servers.py::TaskFilter.is_foreign",
+        "client/compatibility/older_servers.py::TaskFilter.is_foreign",
         "return delivery.task not in self._known",
         "return False",
         ["test_a_worker_adapts_to_an_old_server_and_to_its_upgrade"],
@@ -130,7 +130,7 @@ RULES = (
     Mutant(
         "output-loses-the-report",
         "A server that rejects output still gets the report.",
-        "client/older_servers.py::ReportFallback.__call__",
+        "client/compatibility/older_servers.py::ReportFallback.__call__",
         "rejected <= omitted",
         "True",
         ["test_an_old_server_gets_the_reports_without_output"],

@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "admin-action-not-recorded",
         "An admin action is proposed together with its event.",
-        "cluster/api/call.py::ApiCall.propose",
+        "cluster/api/calls/call.py::ApiCall.propose",
         "self.audited(operation)",
         "operation",
         EVENTS,
@@ -82,7 +82,7 @@ RULES = (
     Mutant(
         "admin-event-below-level-3",
         "Below feature level 3, admin actions are proposed without an event.",
-        "cluster/api/auditing.py::Auditor.wrap",
+        "cluster/api/calls/auditing.py::Auditor.wrap",
         " and level >= feature_levels.ADMIN_EVENTS",
         "",
         ["test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work"],

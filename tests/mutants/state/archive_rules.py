@@ -205,7 +205,7 @@ RULES = (
     Mutant(
         "restarted-node-serves-its-snapshot",
         "A node serves no read before it has applied what it had applied before its restart.",
-        "cluster/api/call.py::ApiCall.wait_until_fresh",
+        "cluster/api/calls/call.py::ApiCall.wait_until_fresh",
         "await self.services.wait_until_caught_up()",
         "pass",
         ["test_a_restarted_node_serves_no_reads_until_it_has_caught_up"],

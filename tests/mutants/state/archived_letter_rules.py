@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 LETTERS = "cluster/state/archived_letters.py"
-MOVES = "cluster/api/dead_moves.py"
+MOVES = "cluster/api/writes/dead_letters.py"
 FOREIGN = ["test_api_key_for_another_queue_finds_nothing_in_the_archive"]
 ONCE = ["test_second_replay_of_the_same_archived_record_does_nothing"]
 REPLAY_RULES = ["test_replay_restrictions_also_apply_to_archived_dead_letters"]

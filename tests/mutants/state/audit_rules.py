@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "audit-entry-shows-any-field",
         "An entry shows the values of known fields only.",
-        "cluster/api/auditing.py::_describe",
+        "cluster/api/calls/auditing.py::_describe",
         'yield f"{prefix}{name}"',
         'yield f"{prefix}{name}={value}"',
         ["test_audit_entry_has_no_payload_message_or_key"],

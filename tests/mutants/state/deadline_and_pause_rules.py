@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 APPLY = "cluster/state/apply"
-PERFORMER = "client/durable/performer.py::Performer"
+CALL_RUNNER = "client/durable/methods/call_runner.py::CallRunner"
 
 RULES = (
     Mutant(
@@ -73,7 +73,7 @@ RULES = (
     Mutant(
         "paused-run-begins-a-step",
         "A paused run begins no further durable call.",
-        f"{PERFORMER}._should_hand_over",
+        f"{CALL_RUNNER}._should_hand_over",
         ' or handover == "paused"',
         "",
         ["test_pause_between_checkpoints_stops_even_the_first"],
@@ -81,7 +81,7 @@ RULES = (
     Mutant(
         "paused-run-leaves-its-wait",
         "A run that was paused while it waited in its worker does not go on.",
-        f"{PERFORMER}._settle",
+        f"{CALL_RUNNER}._settle",
         "while self._should_hand_over(call, blocking):",
         "while False:",
         ["test_run_that_waits_in_its_worker_does_not_go_on_while_paused"],

@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-RECONCILE = "cluster/api/declarations/code.py::CodeReconciler"
+RECONCILE = "cluster/api/writes/declarations/code.py::CodeReconciler"
 OLD_WORKER = "test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does"
-QUEUES = "cluster/api/declarations/queues.py"
+QUEUES = "cluster/api/endpoints/declarations/queues.py"
 
 RULES = (
     Mutant(
@@ -122,7 +122,7 @@ RULES = (
     Mutant(
         "declared-task-old-wins",
         "An old worker does not undo a task's declaration.",
-        "cluster/api/declarations/tasks.py::_plan",
+        "cluster/api/endpoints/declarations/tasks.py::_plan",
         "declared.fingerprint in known.superseded",
         "False",
         ["test_old_worker_does_not_undo_a_task_but_a_rollback_does"],
@@ -130,7 +130,7 @@ RULES = (
     Mutant(
         "declared-task-of-another-queue",
         "A key that is limited to queues cannot move another queue's task.",
-        "cluster/api/declarations/tasks.py::_predecessor",
+        "cluster/api/endpoints/declarations/tasks.py::_predecessor",
         " if call.may_use(x.queue)",
         "",
         ["test_a_limited_key_sees_calls_and_changes_only_the_tasks_of_its_queues"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-HISTORY = "cluster/event_log.py"
+HISTORY = "cluster/derived/event_log.py"
 EVENTS = "cluster/api/endpoints/events.py"
 WAITING = "cluster/services/completion_waiters.py"
 

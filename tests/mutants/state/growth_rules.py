@@ -100,7 +100,7 @@ RULES = (
     Mutant(
         "budget-forgets-an-absent-node",
         "The smallest node decides the budget while it is down.",
-        "cluster/budget.py::BudgetKeeper._wanted",
+        "cluster/maintenance/memory_budget.py::BudgetKeeper._wanted",
         "peer.name == current.node",
         "False",
         ["test_smallest_node_decides_the_memory_budget_even_while_it_is_down"],
@@ -108,7 +108,7 @@ RULES = (
     Mutant(
         "limits-rise-before-the-level",
         "A limit stays what older nodes enforce until the feature level is raised.",
-        "cluster/state/schema/limits.py::_at_level",
+        "cluster/state/schema/bounds.py::_at_level",
         "level >= feature_levels.HIGHER_LIMITS",
         "True",
         ["test_size_limits_rise_only_when_the_feature_level_is_raised"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 RECEIPTS = "cluster/state/apply/receipts.py"
-WRITE = "cluster/api/writes.py::Write"
+WRITE = "cluster/api/writes/admin.py::Write"
 REPEATED = "test_repeated_admin_write_has_no_effect_and_gets_the_first_response"
 
 RULES = (
@@ -58,7 +58,7 @@ RULES = (
     Mutant(
         "receipts-below-their-level",
         "No receipt is proposed, or promised, below feature level 2.",
-        "cluster/api/writes.py::_request_id",
+        "cluster/api/writes/admin.py::_request_id",
         " and services.state.level >= feature_levels.RECEIPTS",
         "",
         ["test_below_feature_level_2_admin_writes_are_not_deduplicated"],
@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "forwarded-write-is-resent",
         "A forwarding node sends a write once.",
-        "cluster/api/forwarding/forwarder.py::Forwarder._send",
+        "cluster/api/pipeline/forwarder.py::Forwarder._send",
         "(_never_resend,) if write else ()",
         "()",
         ["test_forwarded_write_is_not_resent_when_its_response_is_lost"],

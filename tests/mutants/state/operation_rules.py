@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 COMMIT = "cluster/raft/group_commit.py"
-LEVELS = "cluster/upgrade.py"
+LEVELS = "cluster/maintenance/upgrade.py"
 MACHINE = "cluster/state/machine.py"
 RETENTION = "cluster/state/apply/retention.py"
 

@@ -156,7 +156,7 @@ RULES = (
     Mutant(
         "forgotten-request-runs-again",
         "A request that a busy task has forgotten is still a duplicate.",
-        "cluster/api/keyed_messages.py::receipt_id_of",
+        "cluster/api/writes/keyed_messages.py::receipt_id_of",
         " or (is_request and [body.execution_id])",
         "",
         ["test_repeat_of_a_forgotten_request_is_not_carried_out_again"],
@@ -164,7 +164,7 @@ RULES = (
     Mutant(
         "reply-wait-sees-another-queue",
         "A wait for a reply reveals nothing of a queue that the API key may not use.",
-        "cluster/api/durable/checkpoints.py::_parse_message",
+        "cluster/api/endpoints/durable/checkpoints.py::_parse_message",
         "*call.identity(execution_id), message_id",
         "*map(int, execution_id.split('-')), message_id",
         ["test_api_key_sends_starts_and_waits_only_in_its_queues"],
@@ -172,7 +172,7 @@ RULES = (
     Mutant(
         "deploy-skips-an-answered-request",
         "A request that has a reply is never passed over as one of the wrong type.",
-        "client/durable/requests.py::RequestCall.queue_rejection",
+        "client/durable/methods/requests.py::RequestCall.queue_rejection",
         "x.message_id == stored.message_id",
         "False",
         ["test_deploy_that_changes_the_type_does_not_skip_an_answered_request"],

@@ -104,7 +104,7 @@ ERRORS = (
         "backtraces-without-bound",
         "A backtrace in the state is of bounded length, and its end is kept.",
         f"{LEASES}::_error",
-        "item.backtrace[-limits.MAX_BACKTRACE_CHARS :]",
+        "item.backtrace[-bounds.MAX_BACKTRACE_CHARS :]",
         "item.backtrace",
         ["test_overlong_error_type_message_and_backtrace_are_truncated"],
     ),
@@ -119,7 +119,7 @@ ERRORS = (
     Mutant(
         "backtraces-do-not-count-in-the-queue",
         "The size of a pending operation includes its backtraces.",
-        "cluster/api/proposals.py::Proposals.propose",
+        "cluster/api/writes/proposals.py::Proposals.propose",
         "len(encoded) + ",
         "",
         ["test_failure_texts_count_toward_the_limit_on_pending_proposal_bytes"],

@@ -99,7 +99,7 @@ GRANTS = (
         "leased-before-due",
         "No lease is granted earlier than the maximum lookahead before the due time.",
         f"{LEASES}::_lease",
-        "claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS",
+        "claimed_ms > now_ms + bounds.MAX_LOOKAHEAD_MS",
         "False",
         ["test_claim_earlier_than_the_maximum_lookahead_is_rejected"],
     ),

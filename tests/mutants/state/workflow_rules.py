@@ -221,7 +221,7 @@ RULES = (
     Mutant(
         "follow-ups-without-submit-role",
         "Follow-ups need the role submit.",
-        "cluster/api/workflows/follow_ups.py::_operation",
+        "cluster/api/writes/follow_ups.py::_operation",
         "call.require(permissions.SUBMIT)",
         "pass",
         ["test_follow_ups_need_permission_to_submit_to_their_queue"],
@@ -229,7 +229,7 @@ RULES = (
     Mutant(
         "steps-in-foreign-queues",
         "A key creates steps and follow-ups only in its queues.",
-        "cluster/api/workflows/graphs.py::parse_one_shot",
+        "cluster/api/writes/workflow_graphs.py::parse_one_shot",
         "if call.scope is None",
         "if True",
         ["test_follow_ups_need_permission_to_submit_to_their_queue"],

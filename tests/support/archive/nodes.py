@@ -10,8 +10,8 @@ from support.raft_harness import Endpoint
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.queries import END_MS, Filter, StatisticsQuery
 from timeball.cluster.config import parse_settings
-from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.server.node import Node
 from timeball.cluster.state.schema.definitions import Every, Timetable
 from timeball.cluster.state.schema.operations import (
     Claim,

@@ -14,9 +14,9 @@ from pathlib import Path
 
 if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.orig_argv[1:4]):
     gc.disable()  # during the imports, as the node's own entry point does
-    from timeball.cluster import group
     from timeball.cluster.api import openapi
     from timeball.cluster.http import connection
+    from timeball.cluster.server import group
 
     gc.enable()
     group.RaftSettings = functools.partial(

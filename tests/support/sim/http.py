@@ -14,15 +14,15 @@ import msgspec
 from support.sim.loop import Process
 from support.sim.net import Network
 from timeball.client.errors import OutcomeUnknown, Unavailable
-from timeball.cluster.api.forwarding.forwarder import (
+from timeball.cluster.api.encoding.handler_results import HOPS
+from timeball.cluster.api.errors.problems import RETRY_MS
+from timeball.cluster.api.pipeline.forwarder import (
     _REQUEST_HEADERS,
     _RESPONSE_HEADERS,
     ASK_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     RESPONSE_TIMEOUT_S,
 )
-from timeball.cluster.api.handler import HOPS
-from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer

@@ -1,6 +1,6 @@
 """A real node in the simulator, with its own disk and clock, across restarts.
 
-All of `timeball.cluster.node.Node` runs, except its sockets, the event loop monitor and the tuning
+All of `Node` runs, except its sockets, the event loop monitor and the tuning
 of the garbage collector. The network, disk, archive, clocks and randomness are injected, and HTTP
 uses simulated streams.
 
@@ -24,16 +24,16 @@ from support.sim.limits import Limits
 from support.sim.loop import Process, SimLoop
 from support.sim.net import Endpoint, Network
 from timeball.client.messages.key_secrets import key_digest
-from timeball.cluster import group
 from timeball.cluster.archive.links import Location
 from timeball.cluster.config import Address, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.config.schema import Auth, Grant, SingleSignOn, StaticKey
-from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.runtime.resources import UNLIMITED
+from timeball.cluster.server import group
+from timeball.cluster.server.node import Node
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 

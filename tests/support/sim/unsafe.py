@@ -26,17 +26,17 @@ from timeball.client.store.sweep import Sweep
 from timeball.cluster.api.endpoints import store as store_endpoints
 from timeball.cluster.archive.feed import Feed
 from timeball.cluster.background import notifier
-from timeball.cluster.derived import DerivedViews
+from timeball.cluster.derived.failures import DerivedViews
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
-from timeball.cluster.group import RaftGroup
 from timeball.cluster.raft.core import candidate, follower, leader, progress
 from timeball.cluster.raft.storage import storage
 from timeball.cluster.raft.storage.journal import Batch, Journal
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.search import pending
+from timeball.cluster.server.group import RaftGroup
 from timeball.cluster.state import store
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.model import timetables

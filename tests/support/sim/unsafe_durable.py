@@ -8,8 +8,8 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from timeball.client.durable.batch_writer import CheckpointWriter
-from timeball.cluster.api.durable import continuations, outside
+from timeball.client.durable.record.batch_writer import CheckpointWriter
+from timeball.cluster.api.endpoints.durable import continuations, outside
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.state.apply import checkpoints, children, jobs, suspension

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from support.sim.unsafe_durable import Patch
-from timeball.client.durable.acquisitions import Acquisitions
+from timeball.client.durable.methods.acquisitions import Acquisitions
 from timeball.cluster.services.scope import QueueScope
 from timeball.cluster.state.indexes.named_limits import PAUSED, NamedLimits, Obstacle
 from timeball.cluster.state.schema.named_limits import LimitUse

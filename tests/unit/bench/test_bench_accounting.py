@@ -7,13 +7,7 @@ import pytest
 
 from timeball.bench.load.accounting import Account, Merged, out_of_order
 from timeball.bench.load.plan import Plan, read_payload, write_payload
-from timeball.bench.load.records import (
-    ACKNOWLEDGED,
-    NEVER,
-    REFUSED,
-    SubmitterRecord,
-    WorkerRecord,
-)
+from timeball.bench.load.records import ACKNOWLEDGED, NEVER, REFUSED, SubmitterRecord, WorkerRecord
 
 START_MS = 1_764_480_000_000
 TOTAL = 6

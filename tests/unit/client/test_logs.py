@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from timeball.client.logs import JsonFormatter, TextFormatter
+from timeball.client.runtime.logs import JsonFormatter, TextFormatter
 
 FORGED = "2026-01-01T00:00:00.000+00:00 a CRITICAL timeball: forged"
 SEPARATORS = ["\n", "\r", "\r\n", "\x0b", "\x85", "\u2028", "\x1b[2K\x1b[G", '"}\n{"', "\udcff\n"]

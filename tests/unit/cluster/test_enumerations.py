@@ -36,7 +36,7 @@ from timeball.cluster.wire.ids import EXECUTION_STATES
 ROOT = Path(__file__).resolve().parents[3]
 WITHOUT_API_TYPES = ("cluster/raft/", "cluster/state/", "cluster/dispatch/")
 PARTIAL_TABLES = {
-    "cluster/api/durable/checkpoints.py:_VERDICTS",
+    "cluster/api/endpoints/durable/checkpoints.py:_VERDICTS",
     "cluster/api/endpoints/dead_letters.py:_PURGED",
     "cluster/api/endpoints/dead_letters.py:_REPLAYED",
     "cluster/api/endpoints/job_updates.py:_CANCEL_STATUSES",

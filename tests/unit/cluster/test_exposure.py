@@ -12,7 +12,7 @@ from timeball.client.messages import ClusterView
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request
-from timeball.cluster.node import Node
+from timeball.cluster.server.node import Node
 
 AUTH = f'[[auth.keys]]\nname = "admin"\nrole = "admin"\nsha256 = "{"0" * 64}"'
 
@@ -43,7 +43,7 @@ async def test_a_node_warns_if_it_listens_beyond_loopback_without_auth(
         rng=random.Random(1),
         member=lambda machine: SingleNodeConsensus("a", machine),
     )
-    monkeypatch.setattr("timeball.cluster.node.configure_gc", lambda: None)
+    monkeypatch.setattr("timeball.cluster.server.node.configure_gc", lambda: None)
     node.http = SimpleNamespace(bind=lambda: None, start=idle, stop=idle, open_requests=0)
     await node.start()
     try:

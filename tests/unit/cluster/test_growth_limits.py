@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (
@@ -67,7 +67,7 @@ def test_size_limits_rise_only_when_the_feature_level_is_raised(
     loaded = StateMachine()
     loaded.load(log.machine.dump())
     assert loaded.digest() == log.machine.digest()
-    monkeypatch.setattr(limits, name, at_level_1 + 1)
+    monkeypatch.setattr(bounds, name, at_level_1 + 1)
     assert not add(log, [at_level_1 + 1])
 
 

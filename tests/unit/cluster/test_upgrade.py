@@ -12,7 +12,8 @@ import msgspec
 import pytest
 
 from timeball.client.errors import Conflict
-from timeball.cluster.api.problems import as_timeball_error
+from timeball.cluster.api.errors.problems import as_timeball_error
+from timeball.cluster.maintenance.upgrade import common_level, level_check
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.state import machine as machine_module
@@ -29,7 +30,6 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.snapshot.format import Header
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
-from timeball.cluster.upgrade import common_level, level_check
 
 NOW_MS = 1_764_480_000_000
 

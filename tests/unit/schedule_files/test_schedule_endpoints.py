@@ -7,10 +7,11 @@ import pytest
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import Cron, Every, Overloaded, messages, older_servers
+from timeball.client import Cron, Every, Overloaded, messages
+from timeball.client.compatibility import older_servers
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
-from timeball.cluster.api.declarations import reconcile
 from timeball.cluster.api.endpoints import schedules
+from timeball.cluster.api.writes.declarations import reconcile
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes import listings
 

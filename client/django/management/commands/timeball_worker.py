@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from timeball.client.api.connection import resolve
 from timeball.client.cli.commands.run_worker import start_worker, worker
-from timeball.client.django_project import InstalledApps, worker_backend
+from timeball.client.runtime.django_project import InstalledApps, worker_backend
 
 if TYPE_CHECKING:
     from timeball.client.django.backend import TimeballBackend

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.durable import VERSION_TAG, Pin
 from timeball.cluster.state.schema.operations import DrainVersion, MoveRuns
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -90,7 +90,7 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
     if not operation.draining:
         del draining[version]
         return ChangeStatus.CHANGED
-    if len(draining) >= limits.MAX_DRAINING_VERSIONS:
+    if len(draining) >= bounds.MAX_DRAINING_VERSIONS:
         del draining[next(iter(draining))]
     draining[version] = None
     return ChangeStatus.CHANGED
@@ -98,7 +98,7 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
 
 def is_version(name: str) -> bool:
     """Return whether a worker could offer a version with this name."""
-    return "@" in name and len(VERSION_TAG + name) <= limits.MAX_TAG_CHARS
+    return "@" in name and len(VERSION_TAG + name) <= bounds.MAX_TAG_CHARS
 
 
 def _set(store: Store, execution: Execution, pin: Pin | None) -> None:

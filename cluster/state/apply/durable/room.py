@@ -19,7 +19,7 @@ from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import new_job_bytes
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
@@ -134,13 +134,13 @@ def capacity(store: Store, execution: Execution, need: Need) -> int:
         return 0 if is_blocked else max(budget.reserve_bytes(store, queue) // size, 1)
     keeper = overdraft.parent_of(store, execution) if need.is_result else execution
     if keeper is None:
-        return limits.MAX_SETTING
+        return bounds.MAX_SETTING
     to_start = not need.is_result and (table is None or not table.checkpoints)
     left = overdraft.writes_left(store, keeper.job.queue, size, to_start=to_start)
     is_holder = keeper in store.durable.holders
     if (left and not is_holder) or not overdraft.may_hold(store, keeper, need.refused):
         return left
-    return limits.MAX_SETTING if is_holder else 1
+    return bounds.MAX_SETTING if is_holder else 1
 
 
 def result_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
@@ -195,7 +195,7 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
     requires = () if new.options is None else new.options.requires
     if queue != parent.job.queue and is_draining(store, queue):
         return ChangeStatus.DRAINING
-    if counts is None and len(store.queues) >= limits.max_queues(store.level):
+    if counts is None and len(store.queues) >= bounds.max_queues(store.level):
         return ChangeStatus.FULL
     if counts is not None and not counts.can_add_requirements(requires, store.level):
         return ChangeStatus.TOO_MANY_REQUIREMENTS

@@ -18,7 +18,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     Checkpoint,
@@ -181,7 +181,7 @@ def annotate(store: Store, operation: Annotate) -> None:
 
 def set_progress(store: Store, execution: Execution, progress: bytes) -> bool:
     """Replace the progress of the latest attempt. Return False if it is too large for that."""
-    if len(progress) > limits.MAX_PROGRESS_BYTES:
+    if len(progress) > bounds.MAX_PROGRESS_BYTES:
         return False
     grows = len(progress) > len(execution.latest.progress)
     if grows and not may_grow(store, execution.job.queue, len(progress)):

@@ -35,7 +35,7 @@ from timeball.cluster.state.model.workflows import (
     Workflow,
     WorkflowState,
 )
-from timeball.cluster.state.schema import limits, workflows
+from timeball.cluster.state.schema import bounds, workflows
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -63,7 +63,7 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
         return earlier
     if isinstance(graph, WorkflowResult):
         return graph
-    if len(operation.name) > workflows.MAX_NAME_CHARS or len(key) > limits.MAX_KEY_CHARS:
+    if len(operation.name) > workflows.MAX_NAME_CHARS or len(key) > bounds.MAX_KEY_CHARS:
         return WorkflowResult(ChangeStatus.INVALID)
     refusal = refusal_of_graph(store, graph)
     if refusal is not None:
@@ -210,7 +210,7 @@ def _trim_to_budget(store: Store, ended: EndedWorkflows, part: int) -> None:
     memory, by_id = store.memory, ended.by_id
     allowed = allowed_bytes(store, ended.memory_bytes, part)
     spared = int(memory.used * 100 <= memory.limit * WARNING_PCT)
-    for _ in range(min(limits.TRIM_STEP + len(store.touched), len(by_id) - spared)):
+    for _ in range(min(bounds.TRIM_STEP + len(store.touched), len(by_id) - spared)):
         if ended.memory_bytes <= allowed:
             return
         _begin_drop(store, ended, by_id[next(iter(by_id))])
@@ -219,7 +219,7 @@ def _trim_to_budget(store: Store, ended: EndedWorkflows, part: int) -> None:
 def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_ms: int) -> None:
     """The size limit spares the last workflow, so that even a huge one can be read and retried."""
     by_id = ended.by_id
-    for _ in range(min(limits.TRIM_STEP + len(store.touched), len(by_id))):
+    for _ in range(min(bounds.TRIM_STEP + len(store.touched), len(by_id))):
         oldest = by_id[next(iter(by_id))]
         fits = len(by_id) <= most and (ended.size <= most_bytes or len(by_id) == 1)
         if fits and oldest.finished_ms > gone_ms:

@@ -26,7 +26,7 @@ from timeball.cluster.state.model.workflows import (
     WorkflowState,
     workflow_id_of,
 )
-from timeball.cluster.state.schema import limits, operations
+from timeball.cluster.state.schema import bounds, operations
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
 from timeball.cluster.state.schema.workflows import OVERLAP, GraphPart, WorkflowResult, decode_steps
@@ -103,8 +103,8 @@ def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None
     number = execution.latest.number + 1 if execution.token else 1
     lease_execution(store, execution, token)
     execution.attempts_used += 1
-    attempt = Attempt(token, holder, limits.MAX_DURATION_MS, store.log_time_ms, number)
-    earlier = execution.attempts[1 - limits.ATTEMPTS_KEPT :]
+    attempt = Attempt(token, holder, bounds.MAX_DURATION_MS, store.log_time_ms, number)
+    earlier = execution.attempts[1 - bounds.ATTEMPTS_KEPT :]
     execution.tries = (*earlier, attempt) if earlier else attempt
     store.recharge(execution)
     store.counters.claimed += 1

@@ -15,7 +15,7 @@ from typing import Any
 
 from support.sim.loop import Process, SimLoop
 from timeball.client import Client
-from timeball.client.times import duration_ms
+from timeball.client.definitions.times import duration_ms
 
 SLACK_MS = 10
 """A client rounds to milliseconds, and gives each of its last attempts at least one."""

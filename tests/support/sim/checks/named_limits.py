@@ -10,12 +10,12 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from timeball.client.durable.calls import digest_of
+from timeball.client.durable.record.calls import digest_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome, limits_of
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
-from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.named_limits import (
     NO_OVERRIDE,
     Allowance,

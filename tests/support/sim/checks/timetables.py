@@ -21,7 +21,7 @@ from support.sim.schedules import beats
 from timeball.bench.verify.history import Delivered, Event, FinalState
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
-from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
+from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 
 AHEAD_MS = 25
 """A lease may commit this long before the time at which its attempt counts as claimed."""

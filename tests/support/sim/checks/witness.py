@@ -110,7 +110,7 @@ def logged_bugs(violated: Callable[[str], None]) -> Iterator[None]:
     def note(record: logging.LogRecord) -> bool:
         error = record.exc_info and record.exc_info[1]
         if error and not isinstance(error, OSError | ConsensusError | Corrupted):
-            rule = "derived" if record.name == "timeball.cluster.derived" else "exception"
+            rule = "derived" if record.name == "timeball.cluster.derived.failures" else "exception"
             where = traceback.extract_tb(error.__traceback__)[-1].name
             violated(f"{rule}: {record.getMessage()}: {error!r} in {where}")
         return False

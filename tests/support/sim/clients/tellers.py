@@ -32,7 +32,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.feature_levels import SEND_OR_START
 
 KEYS = ("ann", "bob")
@@ -203,7 +203,7 @@ class TellerWorkload:
         """Repeat the send until it has an answer. A full cluster may refuse it for good."""
         job = teller._job_of_call((self.rng.choice([0, 300, 1_500]),), teller.options)
         job = msgspec.structs.replace(job, idempotency_key=key, limits=self.around.limit_uses())
-        job = msgspec.structs.replace(job, deadline_ms=limits.MAX_DURATION_MS)
+        job = msgspec.structs.replace(job, deadline_ms=bounds.MAX_DURATION_MS)
         while True:
             try:
                 sent = await self._client.send_or_start(job, "serve", value, message_id=value)

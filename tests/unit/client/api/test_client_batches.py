@@ -6,10 +6,7 @@ import asyncio
 
 import pytest
 
-from timeball.client import (
-    Client,
-    OutcomeUnknown,
-)
+from timeball.client import Client, OutcomeUnknown
 from timeball.client.messages import MAX_BATCH
 
 ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from timeball.client.cli import app, main, output
 from timeball.client.cli.commands import members
 from timeball.client.cli.options.types import DURATION
-from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
+from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
 EXECUTION = {

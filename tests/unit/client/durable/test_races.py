@@ -17,7 +17,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.durable import order
+from timeball.client.durable.replay import order
 
 SECOND = timedelta(seconds=1)
 

@@ -17,14 +17,7 @@ import pytest
 import requests
 
 from support.tasks.replays import HOUR, started
-from timeball.client import (
-    InvalidRequest,
-    Retry,
-    TaskFailed,
-    Worker,
-    current_execution,
-    task,
-)
+from timeball.client import InvalidRequest, Retry, TaskFailed, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
 
 TOKEN = "token-that-must-not-be-stored"

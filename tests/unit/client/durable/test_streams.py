@@ -30,8 +30,8 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.messages import MAX_PAYLOAD_BYTES, STORED_KEY, STORED_MARK, STORED_SIZE_KEY
-from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.operations import SetBudget

@@ -10,7 +10,7 @@ import pytest
 from support.tasks import threaded
 from support.tasks.replays import started
 from timeball.client import current_execution, task
-from timeball.client.durable import introspection, threads
+from timeball.client.durable.observed import introspection, threads
 
 
 async def names_of(execution):

@@ -16,7 +16,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.sensitive import Masker, masked_payload
+from timeball.client.definitions.sensitive import Masker, masked_payload
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.search import arguments as server
 

@@ -18,8 +18,8 @@ from asgiref.sync import sync_to_async
 
 from support.tasks import limited
 from timeball.client import App, Retry, SoftTimeout, TaskFailed, Worker, current_execution, task
-from timeball.client.handlers.limits import soft_timeouts
-from timeball.client.handlers.limits.soft_timeouts import LimitedCall
+from timeball.client.handlers.soft_timeout import delivery
+from timeball.client.handlers.soft_timeout.delivery import LimitedCall
 from timeball.client.testing import VirtualCluster
 
 
@@ -299,7 +299,7 @@ def test_a_soft_timeout_that_races_with_the_end_of_a_task_never_arrives_later():
 
 
 def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
-    monkeypatch.setattr(soft_timeouts, "_WARN_S", 0.01)
+    monkeypatch.setattr(delivery, "_WARN_S", 0.01)
     blocked, warnings = threading.Lock(), []
     blocked.acquire()
 
@@ -307,7 +307,7 @@ def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
         warnings.append(text)
         blocked.release()
 
-    monkeypatch.setattr(soft_timeouts.log, "warning", warning)
+    monkeypatch.setattr(delivery.log, "warning", warning)
     with pytest.raises(SoftTimeout):
         in_thread(lambda: blocked.acquire(), 100)
     assert "Give the call a timeout" in warnings[0]
@@ -315,10 +315,10 @@ def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
 
 @pytest.mark.timeout(60, method="thread")  # the other method takes SIGALRM
 def test_a_query_that_the_signal_cannot_interrupt_is_logged(monkeypatch):
-    monkeypatch.setattr(soft_timeouts, "_WARN_S", 0.01)
+    monkeypatch.setattr(delivery, "_WARN_S", 0.01)
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
     with contextlib.closing(sqlite3.connect(":memory:")) as connection:
-        monkeypatch.setattr(soft_timeouts.log, "warning", lambda *_: connection.interrupt())
+        monkeypatch.setattr(delivery.log, "warning", lambda *_: connection.interrupt())
 
         def work():
             with contextlib.suppress(sqlite3.OperationalError):

@@ -9,20 +9,20 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config.schema import Limits
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
+from timeball.cluster.maintenance.upgrade import level_check
 from timeball.cluster.raft.interface import PeerStatus
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.operations import AdvanceTimetables
-from timeball.cluster.upgrade import level_check
 
 
 class Reply(NamedTuple):

@@ -11,8 +11,8 @@ import pytest
 
 from timeball.client import messages
 from timeball.client.errors import Unavailable
-from timeball.cluster.api.forwarding import claim_release as withdrawals
-from timeball.cluster.api.forwarding.claim_release import PATH, Withdrawals
+from timeball.cluster.api.pipeline import claim_release as withdrawals
+from timeball.cluster.api.pipeline.claim_release import PATH, Withdrawals
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.schema import operations

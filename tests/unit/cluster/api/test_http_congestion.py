@@ -9,7 +9,7 @@ import pytest
 
 from support.fixtures import call_handler
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.api.errors.problems import as_timeball_error, problem_response
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import Overloaded
 

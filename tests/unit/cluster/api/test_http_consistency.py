@@ -11,8 +11,8 @@ import pytest
 
 from support.fixtures import call_handler
 from timeball.client.errors import InvalidRequest, NotCaughtUp, Overloaded, Unavailable
-from timeball.cluster.api.consistency import wait_until_fresh
-from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.api.calls.consistency import wait_until_fresh
+from timeball.cluster.api.errors.problems import as_timeball_error, problem_response
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus

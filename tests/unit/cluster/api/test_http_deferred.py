@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.app import RENDER_BATCH_BYTES, ApiApplication, GroupAccess
-from timeball.cluster.api.handler import Deferred, HandlerResult
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.encoding.handler_results import Deferred, HandlerResult
+from timeball.cluster.api.pipeline.app import RENDER_BATCH_BYTES, ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.raft.errors import NotLeader, Overloaded
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.inline_future import Promise
 
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 

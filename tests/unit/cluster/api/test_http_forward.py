@@ -12,11 +12,11 @@ import pytest_asyncio
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding import forwarder as forward
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.pipeline import forwarder as forward
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotLeader

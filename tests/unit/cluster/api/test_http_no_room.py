@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from timeball.client.messages import Problem
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher

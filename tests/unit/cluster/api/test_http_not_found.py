@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.client.errors import NotFound
-from timeball.cluster.api.router import Router
+from timeball.cluster.api.pipeline.router import Router
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotConfirmed

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from timeball.cluster.api.proposals import Proposals
+from timeball.cluster.api.writes.proposals import Proposals
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import NotLeader, Overloaded

@@ -17,10 +17,10 @@ from timeball.client.errors import (
     from_problem,
 )
 from timeball.client.messages import Problem
+from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.endpoints.executions import limit_page_by_size
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.problems import as_timeball_error, problem_response
-from timeball.cluster.api.router import Route, Router
+from timeball.cluster.api.errors.problems import as_timeball_error, problem_response
+from timeball.cluster.api.pipeline.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.state.model.records import Attempt, Execution, Job

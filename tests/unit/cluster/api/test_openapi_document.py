@@ -13,9 +13,9 @@ from support.documents import PROTOCOL
 from support.fixtures import call_handler
 from timeball.client.cli.app import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
+from timeball.cluster.api.calls.spec import PATHS, Endpoint
 from timeball.cluster.api.openapi import build, document
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import PATHS, Endpoint
 from timeball.cluster.http.messages import Request
 from timeball.cluster.wire.query import parse_query
 

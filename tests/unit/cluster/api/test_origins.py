@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.origins import OriginPolicy
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.auth.origins import OriginPolicy
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.config import ConfigError, parse_settings
 from timeball.cluster.http.messages import Request
 

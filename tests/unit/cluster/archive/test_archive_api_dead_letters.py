@@ -10,7 +10,7 @@ from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import IncompleteHistoryWarning, NotFound, Overloaded, Unavailable
 from timeball.client.messages import Debounce, Failure, NewStep, Retry, Success
-from timeball.cluster.api import dead_moves
+from timeball.cluster.api.writes import dead_letters
 from timeball.cluster.archive.interface import ArchiveUnavailable, Status
 
 
@@ -112,14 +112,14 @@ async def test_dead_letter_that_is_archived_during_a_replay_request_is_replayed(
     nodes = history_nodes(keep=1)
     client = await nodes.ready()
     [letter] = await nodes.run(error="E")
-    build = dead_moves.operation_for
+    build = dead_letters.operation_for
 
     async def after_another_death(*arguments):
         if nodes.in_memory(letter):
             await asyncio.create_task(nodes.run(error="E"))  # a handler does not run in a task
         return await build(*arguments)
 
-    monkeypatch.setattr(dead_moves, "operation_for", after_another_death)
+    monkeypatch.setattr(dead_letters, "operation_for", after_another_death)
     assert (await client.replay([letter]))[0].status == "replayed"
     assert (await client.dead_groups()).total == 1
 
@@ -178,7 +178,7 @@ async def test_full_cluster_rejects_a_replay_of_archived_dead_letters_and_keeps_
 async def test_replay_by_filter_runs_the_newest_debounced_payload_last(
     history_nodes, monkeypatch, limit, first
 ):
-    monkeypatch.setattr(dead_moves, "MAX_ARCHIVED", 2)
+    monkeypatch.setattr(dead_letters, "MAX_ARCHIVED", 2)
     nodes = history_nodes()
     client = await nodes.ready()
     for payload in range(8):

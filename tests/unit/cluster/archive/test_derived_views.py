@@ -7,17 +7,17 @@ import pytest
 
 from support.raft_harness import virtual
 from timeball.client import After, Cron, Success
-from timeball.cluster import derived
-from timeball.cluster.api.consistency import CatchUp
-from timeball.cluster.event_log import EventLog
+from timeball.cluster.api.calls.consistency import CatchUp
+from timeball.cluster.derived import failures as derived
+from timeball.cluster.derived.event_log import EventLog
+from timeball.cluster.health.probes import INTERVAL_S, Probe
+from timeball.cluster.health.schedule_health import ScheduleJudge
 from timeball.cluster.monitoring import node_metrics
 from timeball.cluster.monitoring.activity import QueueActivity
 from timeball.cluster.monitoring.metrics import DispatchInstruments
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
-from timeball.cluster.node_health.probes import INTERVAL_S, Probe
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.schedule_health import ScheduleJudge
 from timeball.cluster.search import pending
 from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.state.schema.operations import CancelJobs

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 
 from support.backups import backup_of, loaded, pieces_of
 from timeball.client.messages.backup import STATE, BackupDecoder, BackupEncoder
-from timeball.cluster.backup.command import restore
 from timeball.cluster.backup.export import StateReplaced
 from timeball.cluster.backup.restore import BadBackup, load_backup
+from timeball.cluster.cli.restore import restore
 from timeball.cluster.dev.local_cluster import write_config
 from timeball.cluster.state.machine import StateMachine
 

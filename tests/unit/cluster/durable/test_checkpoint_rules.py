@@ -9,7 +9,7 @@ from support.workflows.state_driver import JOB
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState, Outcome
-from timeball.cluster.state.schema import durable, limits
+from timeball.cluster.state.schema import bounds, durable
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Debounce, Options, RetryPolicy
 from timeball.cluster.state.schema.durable import (
@@ -72,7 +72,7 @@ def test_stale_token_stores_nothing_and_cannot_suspend(driver):
         {"name": "x" * 257},
         {"delay_ms": 5},
         {"kind": CheckpointKind.SLEEP},
-        {"kind": CheckpointKind.SLEEP, "delay_ms": limits.MAX_DURATION_MS + 1},
+        {"kind": CheckpointKind.SLEEP, "delay_ms": bounds.MAX_DURATION_MS + 1},
         {"kind": CheckpointKind.RECEIVE},
         {"kind": CheckpointKind.CALL},
         {"kind": CheckpointKind.CALL, "child": op.NewJob("q", b"", idempotency_key="k")},
@@ -143,9 +143,9 @@ def test_suspension_after_the_lease_expired_refunds_the_attempt(driver):
 def test_suspensions_do_not_push_a_failure_or_its_output_out_of_the_history(driver):
     run = driver.submit()
     driver.fail(run, final=False, output=b"why")
-    for _ in range(2 * limits.ATTEMPTS_KEPT):
+    for _ in range(2 * bounds.ATTEMPTS_KEPT):
         driver.suspend(run, output=b"polled")
-    assert len(run.attempts) == limits.ATTEMPTS_KEPT
+    assert len(run.attempts) == bounds.ATTEMPTS_KEPT
     assert (run.attempts[0].outcome, run.attempts[0].output) == (Outcome.FAILED, b"why")
     assert run.latest.output == b"polled"
 

@@ -6,11 +6,11 @@ import msgspec
 
 from support.fixtures import make_services
 from support.raft_harness import virtual
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.call import DECODED_BODY_BYTES, BoundHandler
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.calls.call import DECODED_BODY_BYTES, BoundHandler
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.http.buffers import STALL_S, BufferPool
 from timeball.cluster.http.connection import PART_BYTES, Connection
 from timeball.cluster.http.messages import Request

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.api.handler import REQUEST_RULES
+from timeball.cluster.api.encoding.handler_results import REQUEST_RULES
 from timeball.cluster.http import head_cache as heads_module
 from timeball.cluster.http import parser as wire
 from timeball.cluster.http.head_cache import MAX_CACHED_BYTES, MAX_CACHED_HEADS, HeadCache

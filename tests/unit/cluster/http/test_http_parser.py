@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.cluster.api.handler import REQUEST_RULES
+from timeball.cluster.api.encoding.handler_results import REQUEST_RULES
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import HttpError
 from timeball.cluster.http.messages import Request, Response, render_head

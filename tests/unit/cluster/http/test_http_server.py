@@ -16,10 +16,10 @@ import uvloop
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Problem
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import buffers
 from timeball.cluster.http import connection as connection_module

@@ -13,9 +13,9 @@ from support.certificates import authority_of, hosts, install, sign, tls_setting
 from timeball.client import Client, NotFound
 from timeball.client.errors import Unavailable
 from timeball.client.transport.async_connection import Connection as ClientConnection
-from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import tls as tls_module

@@ -9,9 +9,9 @@ from support.raft_harness import virtual
 from timeball.client import Success
 from timeball.client.cli import health
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
-from timeball.cluster.exit_codes import EXIT_REMOVED
+from timeball.cluster.health.roster import SETTLE_S
 from timeball.cluster.raft.errors import Removed
-from timeball.cluster.roster import SETTLE_S
+from timeball.cluster.server.exit_codes import EXIT_REMOVED
 from timeball.cluster.state.schema.feature_levels import MEMBERSHIP_CHANGES
 
 

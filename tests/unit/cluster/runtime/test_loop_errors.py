@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import uvloop
 
-from timeball.cluster.cli import log_loop_error
+from timeball.cluster.cli.server import log_loop_error
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 

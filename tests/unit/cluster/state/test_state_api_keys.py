@@ -7,7 +7,7 @@ import pytest
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.schema import feature_levels, limits
+from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.operations import (
     Audited,
@@ -71,7 +71,7 @@ def test_api_key_name_is_reusable_only_after_expiry_or_revocation(log):
 
 
 def test_only_inactive_api_keys_are_evicted_for_new_ones(log, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_API_KEYS", 3)
+    monkeypatch.setattr(bounds, "MAX_API_KEYS", 3)
     for number, name in enumerate("abc"):
         create(log, name, number)
     assert create(log, "d", 4) is ChangeStatus.FULL

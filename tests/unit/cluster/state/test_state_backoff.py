@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state.model.backoff import backoff_ms
+from timeball.cluster.state.schema.bounds import MAX_DURATION_MS
 from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
-from timeball.cluster.state.schema.limits import MAX_DURATION_MS
 
 
 def delays(policy, attempts, job=7, nominal_ms=1_000):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.operations import InstructWorker
 from timeball.cluster.state.schema.results import ChangeStatus
 
@@ -37,7 +37,7 @@ def test_invalid_worker_instruction_is_rejected(log, worker, instruction):
 
 
 def test_number_of_instructed_workers_is_limited(log, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_INSTRUCTIONS", 2)
+    monkeypatch.setattr(bounds, "MAX_INSTRUCTIONS", 2)
     instruct(log, "w1")
     instruct(log, "w2")
     assert instruct(log, "w3") is ChangeStatus.FULL
@@ -52,7 +52,7 @@ def test_worker_instruction_expires_a_day_after_it_was_last_set(log):
     instruct(log, "w2")
     log.pass_ms(1_000)
     instruct(log, "w1")
-    log.pass_ms(limits.INSTRUCTION_KEPT_MS - 1_001)
+    log.pass_ms(bounds.INSTRUCTION_KEPT_MS - 1_001)
     log.apply()
     assert instructions(log) == {"w1": "quiet", "w2": "quiet"}
     log.pass_ms(1)
@@ -65,9 +65,9 @@ def test_worker_instruction_expires_a_day_after_it_was_last_set(log):
 
 def test_one_entry_expires_a_bounded_number_of_worker_instructions(log):
     log.apply(*(InstructWorker(f"w{n}", "quiet") for n in range(300)))
-    log.pass_ms(limits.INSTRUCTION_KEPT_MS)
+    log.pass_ms(bounds.INSTRUCTION_KEPT_MS)
     log.apply()
-    assert len(instructions(log)) == 300 - limits.TRIM_STEP
+    assert len(instructions(log)) == 300 - bounds.TRIM_STEP
     log.apply()
     assert not instructions(log)
 

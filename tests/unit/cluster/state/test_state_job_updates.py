@@ -7,9 +7,9 @@ import pytest
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, definition_of
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.schema.bounds import MAX_PAYLOAD_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Cron, Every, RetryPolicy, Timetable
-from timeball.cluster.state.schema.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,

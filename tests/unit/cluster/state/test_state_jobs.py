@@ -9,7 +9,7 @@ import pytest
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
@@ -76,18 +76,18 @@ def test_job_with_a_first_time_in_the_past_can_be_claimed_at_once(log):
     "broken",
     [
         {"queue": ""},
-        {"queue": "q" * (limits.MAX_QUEUE_CHARS + 1)},
-        {"payload": bytes(limits.MAX_PAYLOAD_BYTES + 1)},
+        {"queue": "q" * (bounds.MAX_QUEUE_CHARS + 1)},
+        {"payload": bytes(bounds.MAX_PAYLOAD_BYTES + 1)},
         {"first_ms": -1},
-        {"first_ms": limits.MAX_TIME_MS + 1},
+        {"first_ms": bounds.MAX_TIME_MS + 1},
         {"delay_ms": -1},
         {"delay_ms": 2**62},
         {"timeout_ms": -1},
         {"priority": -1},
         {"priority": 10},
-        {"partition_key": "k" * (limits.MAX_KEY_CHARS + 1)},
-        {"idempotency_key": "k" * (limits.MAX_KEY_CHARS + 1)},
-        {"fingerprint": bytes(limits.MAX_FINGERPRINT_BYTES + 1)},
+        {"partition_key": "k" * (bounds.MAX_KEY_CHARS + 1)},
+        {"idempotency_key": "k" * (bounds.MAX_KEY_CHARS + 1)},
+        {"fingerprint": bytes(bounds.MAX_FINGERPRINT_BYTES + 1)},
         {"retry": RetryPolicy(max_attempts=0)},
         {"retry": RetryPolicy(max_attempts=2**31)},
         {"retry": RetryPolicy(initial_ms=-1)},
@@ -99,7 +99,7 @@ def test_job_with_a_first_time_in_the_past_can_be_claimed_at_once(log):
         {"retry": RetryPolicy(delays_ms=(1,))},
         {"retry": RetryPolicy(backoff="list", delays_ms=(1, -1))},
         {"retry": RetryPolicy(backoff="list", delays_ms=(2**62,))},
-        {"retry": RetryPolicy(backoff="list", delays_ms=(1,) * (limits.MAX_DELAYS + 1))},
+        {"retry": RetryPolicy(backoff="list", delays_ms=(1,) * (bounds.MAX_DELAYS + 1))},
         {"retry": RetryPolicy(non_retryable_errors=("",))},
         {"retry": RetryPolicy(non_retryable_errors=("e" * 201,))},
         {"retry": RetryPolicy(non_retryable_errors=("e",) * 17)},
@@ -140,7 +140,7 @@ def test_create_beyond_max_pending_is_rejected(log):
 
 
 def test_create_is_rejected_if_it_would_exceed_the_queue_count_limit(log, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_QUEUES", 1)
+    monkeypatch.setattr(bounds, "MAX_QUEUES", 1)
     log.settings(keep_finished=0)
     hold, token = log.claimed(queue="a")
     assert log.create_all(NewJob("b", b""))[0].status is CreateStatus.FULL
@@ -217,7 +217,7 @@ def test_idempotency_keys_are_trimmed_in_bounded_steps(log):
     while log.machine.keys.windowed:
         kept.append(log.machine.keys.windowed)
         log.apply()
-    assert [a - b for a, b in itertools.pairwise(kept)] == [limits.TRIM_STEP] * 2
+    assert [a - b for a, b in itertools.pairwise(kept)] == [bounds.TRIM_STEP] * 2
 
 
 def test_cancelled_job_keeps_its_idempotency_key_for_the_window(log):

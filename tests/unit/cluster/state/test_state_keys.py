@@ -10,7 +10,7 @@ import pytest
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import JobState
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Every, KeyRule, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
@@ -124,7 +124,7 @@ def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(lo
     while sizes[-1] > 1_000:
         log.apply()
         sizes.append(log.machine.keys.windowed)
-    assert all(a - b <= limits.TRIM_STEP for a, b in itertools.pairwise(sizes))
+    assert all(a - b <= bounds.TRIM_STEP for a, b in itertools.pairwise(sizes))
     assert sizes[-1] == 1_000
     assert create_keyed(log, "0-1", KeyRule(9_000)).status is DUPLICATE
     log.pass_ms(8_000)

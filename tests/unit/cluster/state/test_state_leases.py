@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -44,7 +44,7 @@ def test_fencing_tokens_are_consecutive_across_claims_of_one_entry(log):
 
 
 def test_claim_earlier_than_the_maximum_lookahead_is_rejected(log):
-    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS + 100)
+    hold = log.create(delay_ms=bounds.MAX_LOOKAHEAD_MS + 100)
     log.pass_ms(99)
     assert log.claim(hold) == [0]
     assert log.execution(hold).state is ExecutionState.SCHEDULED
@@ -53,18 +53,18 @@ def test_claim_earlier_than_the_maximum_lookahead_is_rejected(log):
 
 
 def test_attempt_leased_ahead_is_recorded_as_claimed_at_its_due_time(log):
-    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
+    hold = log.create(delay_ms=bounds.MAX_LOOKAHEAD_MS)
     assert log.claim(hold) != [0]
     execution = log.execution(hold)
     assert (
         execution.attempts[-1].claimed_ms
         == execution.due_ms
-        == log.now_ms + limits.MAX_LOOKAHEAD_MS
+        == log.now_ms + bounds.MAX_LOOKAHEAD_MS
     )
 
 
 def test_releasing_an_early_lease_keeps_the_due_time(log):
-    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
+    hold = log.create(delay_ms=bounds.MAX_LOOKAHEAD_MS)
     due_ms = log.execution(hold).due_ms
     (token,) = log.claim(hold)
     log.pass_ms(1)
@@ -136,7 +136,7 @@ def test_claim_that_was_granted_nothing_is_not_remembered(log):
     assert log.machine.remembered_claim("r1") is None
 
 
-@pytest.mark.parametrize("lease_ms", [0, -1, limits.MAX_DURATION_MS + 1])
+@pytest.mark.parametrize("lease_ms", [0, -1, bounds.MAX_DURATION_MS + 1])
 def test_claim_with_an_invalid_lease_duration_is_rejected(log, lease_ms):
     hold = log.create()
     assert log.claim(hold, lease_ms=lease_ms) == [0]
@@ -186,7 +186,7 @@ def test_latest_progress_of_the_lease_holder_is_stored_with_its_attempt(log):
 
 def test_oversized_progress_report_is_rejected(log):
     hold, token = log.claimed()
-    largest = b"x" * limits.MAX_PROGRESS_BYTES
+    largest = b"x" * bounds.MAX_PROGRESS_BYTES
     assert log.report_progress(hold, token, largest) is ItemResult.ACCEPTED
     assert log.report_progress(hold, token, largest + b"x") is ItemResult.TOO_LARGE
     assert log.execution(hold).attempts[-1].progress == largest
@@ -352,7 +352,7 @@ def test_reported_start_time_replaces_that_of_the_first_heartbeat(log, level, re
 
 def test_oversized_result_is_rejected_and_the_lease_is_kept(log):
     hold, token = log.claimed()
-    too_large = bytes(limits.MAX_RESULT_BYTES + 1)
+    too_large = bytes(bounds.MAX_RESULT_BYTES + 1)
     assert log.succeed(hold, token, result=too_large) is ItemResult.TOO_LARGE
     assert log.execution(hold).state is ExecutionState.LEASED
 
@@ -362,9 +362,9 @@ def test_overlong_error_type_message_and_backtrace_are_truncated(log):
     backtrace = "outermost" + "b" * 10_000 + "innermost"
     log.fail(hold, token, error_type="E" * 10_000, message="m" * 10_000, backtrace=backtrace)
     (attempt,) = log.execution(hold).attempts
-    assert len(attempt.error.error_type) == limits.MAX_ERROR_TYPE_CHARS
-    assert len(attempt.error.message) == limits.MAX_ERROR_MESSAGE_CHARS
-    assert attempt.error.backtrace == backtrace[-limits.MAX_BACKTRACE_CHARS :]
+    assert len(attempt.error.error_type) == bounds.MAX_ERROR_TYPE_CHARS
+    assert len(attempt.error.message) == bounds.MAX_ERROR_MESSAGE_CHARS
+    assert attempt.error.backtrace == backtrace[-bounds.MAX_BACKTRACE_CHARS :]
 
 
 def test_each_attempt_stores_only_its_own_error(log):
@@ -400,7 +400,7 @@ def test_retry_after_in_a_failure_overrides_the_backoff_policy(log):
 def test_huge_retry_after_is_clamped_to_the_maximum_duration(log):
     hold, token = log.claimed()
     log.fail(hold, token, retry_after_ms=2**62)
-    assert log.execution(hold).due_ms == log.now_ms + limits.MAX_DURATION_MS
+    assert log.execution(hold).due_ms == log.now_ms + bounds.MAX_DURATION_MS
 
 
 def test_non_retryable_failure_makes_a_dead_letter_at_once(log):
@@ -473,11 +473,11 @@ def test_execution_whose_leases_always_expire_becomes_a_dead_letter(log):
 
 def test_only_the_latest_attempts_are_kept_with_their_numbers(log):
     hold = log.create(retry=RetryPolicy(max_attempts=100, initial_ms=0))
-    for _ in range(limits.ATTEMPTS_KEPT + 10):
+    for _ in range(bounds.ATTEMPTS_KEPT + 10):
         log.fail(hold, log.claim_when_due(hold), message="again")
     attempts = log.execution(hold).attempts
-    assert [attempt.number for attempt in attempts] == list(range(11, limits.ATTEMPTS_KEPT + 11))
-    assert log.execution(hold).attempts_used == limits.ATTEMPTS_KEPT + 10
+    assert [attempt.number for attempt in attempts] == list(range(11, bounds.ATTEMPTS_KEPT + 11))
+    assert log.execution(hold).attempts_used == bounds.ATTEMPTS_KEPT + 10
 
 
 # Release

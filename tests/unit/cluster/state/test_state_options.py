@@ -7,6 +7,7 @@ import pytest
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
 from timeball.cluster.state.model.timetables import outcome_of
+from timeball.cluster.state.schema.bounds import max_requirements
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import (
     Cron,
@@ -16,7 +17,6 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
@@ -305,15 +305,15 @@ def test_queue_settings_outlive_the_jobs_of_the_queue(log):
     "change",
     [
         {"state": "closed"},
-        {"max_concurrency": limits.MAX_CONCURRENCY + 1},
+        {"max_concurrency": bounds.MAX_CONCURRENCY + 1},
         {"max_concurrency": -2},
-        {"max_concurrency_per_key": limits.MAX_CONCURRENCY + 1},
-        {"rate_limit": RateLimit(limits.MAX_RATE + 1, 1, 1)},
+        {"max_concurrency_per_key": bounds.MAX_CONCURRENCY + 1},
+        {"rate_limit": RateLimit(bounds.MAX_RATE + 1, 1, 1)},
         {"rate_limit": RateLimit(-1, 1, 1)},
         {"rate_limit": RateLimit(1, 0, 1)},
-        {"rate_limit": RateLimit(1, limits.MAX_RATE_PERIOD_MS + 1, 1)},
+        {"rate_limit": RateLimit(1, bounds.MAX_RATE_PERIOD_MS + 1, 1)},
         {"rate_limit": RateLimit(1, 1, -1)},
-        {"rate_limit": RateLimit(1, 1, limits.MAX_RATE + 1)},
+        {"rate_limit": RateLimit(1, 1, bounds.MAX_RATE + 1)},
     ],
 )
 def test_out_of_range_queue_settings_are_rejected(log, change):
@@ -321,13 +321,13 @@ def test_out_of_range_queue_settings_are_rejected(log, change):
     assert not log.machine.configured
 
 
-@pytest.mark.parametrize("name", ["", "x" * (limits.MAX_QUEUE_CHARS + 1)])
+@pytest.mark.parametrize("name", ["", "x" * (bounds.MAX_QUEUE_CHARS + 1)])
 def test_configuring_a_queue_with_an_invalid_name_is_rejected(log, name):
     assert configure(log, name, state="paused").status is ChangeStatus.INVALID
 
 
 def test_number_of_configured_queues_is_limited(log, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_CONFIGURED_QUEUES", 2)
+    monkeypatch.setattr(bounds, "MAX_CONFIGURED_QUEUES", 2)
     for name in ("a", "b"):
         assert configure(log, name, state="paused").status is ChangeStatus.CHANGED
     assert configure(log, "c", state="paused").status is ChangeStatus.FULL

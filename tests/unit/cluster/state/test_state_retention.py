@@ -9,8 +9,8 @@ import pytest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import JobState
 from timeball.cluster.state.model.sizes import KEPT_RECORD, kept_bytes
+from timeball.cluster.state.schema.bounds import TRIM_STEP
 from timeball.cluster.state.schema.definitions import Cron, Every, RetryPolicy, Timetable
-from timeball.cluster.state.schema.limits import TRIM_STEP
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,

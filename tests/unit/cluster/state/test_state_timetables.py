@@ -8,8 +8,8 @@ import pytest
 
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
+from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
-from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,

@@ -12,7 +12,7 @@ import pytest
 from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.client.messages.key_secrets import generate_key
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 
 KEYS = "/v1/apikeys"
 READER = {"name": "ci", "roles": ["read"]}
@@ -117,7 +117,7 @@ async def test_revoking_an_unknown_static_or_pasted_api_key_explains_the_error()
 
 @virtual
 async def test_api_keys_are_listed_in_pages_and_limited_in_number(monkeypatch):
-    monkeypatch.setattr(limits, "MAX_API_KEYS", 4)
+    monkeypatch.setattr(bounds, "MAX_API_KEYS", 4)
     nodes = await AuthNodes().start()
     for name in "zasb":
         await nodes.create_key(name, "read")

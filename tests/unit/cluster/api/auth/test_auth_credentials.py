@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from support.auth_nodes import ADMIN, auth_table
-from timeball.cluster.api.forwarding.claim_release import Withdrawals
-from timeball.cluster.api.handler import REQUEST_RULES
+from timeball.cluster.api.encoding.handler_results import REQUEST_RULES
+from timeball.cluster.api.pipeline.claim_release import Withdrawals
 from timeball.cluster.config import ConfigError, parse_settings
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.messages import Request, Response

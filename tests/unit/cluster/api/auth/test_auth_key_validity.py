@@ -9,7 +9,7 @@ import pytest
 from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.cluster.api.auth.revocation import MAX_AGE_S
-from timeball.cluster.api.router import Route, Router
+from timeball.cluster.api.pipeline.router import Route, Router
 from timeball.cluster.http.messages import StreamBroken
 
 CLAIM = {"queue": "q", "worker": "w", "wait_ms": 30_000}

@@ -10,7 +10,7 @@ from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.client import NotFound
 from timeball.client.messages import StreamAppend, StreamItem
-from timeball.cluster.api.durable import streams
+from timeball.cluster.api.endpoints.durable import streams
 from timeball.cluster.http.messages import StreamBroken
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import SetBudget

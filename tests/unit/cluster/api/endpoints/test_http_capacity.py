@@ -2,7 +2,7 @@
 
 
 async def test_create_beyond_the_queue_count_limit_gets_429_naming_the_limit(api, monkeypatch):
-    monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_QUEUES", 1)
+    monkeypatch.setattr("timeball.cluster.state.schema.bounds.MAX_QUEUES", 1)
     await api.create(queue="a")
     reply = await api.request("POST", "/v1/jobs", {"queue": "b"})
     assert reply.status == 429

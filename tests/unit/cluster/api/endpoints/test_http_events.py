@@ -13,11 +13,11 @@ import pytest
 
 from support.fixtures import make_services
 from timeball.client.messages import EventType
-from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.endpoints.events import TYPES
-from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
+from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
-from timeball.cluster.event_log import EventLog
+from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.http.messages import Request, Response, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp
 from timeball.cluster.state.schema.operations import NewJob

@@ -183,7 +183,7 @@ async def test_draining_queue_rejects_new_jobs_without_failing_the_rest_of_a_bat
 
 
 async def test_configuring_more_queues_than_the_limit_gets_429(api, monkeypatch) -> None:
-    monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_CONFIGURED_QUEUES", 0)
+    monkeypatch.setattr("timeball.cluster.state.schema.bounds.MAX_CONFIGURED_QUEUES", 0)
     reply = await patch(api, {"state": "paused"})
     assert (reply.status, reply.body["type"]) == (429, "urn:timeball:problem:overloaded")
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from timeball.cluster.api.handler import preferred_wait_s
+from timeball.cluster.api.encoding.handler_results import preferred_wait_s
 from timeball.cluster.services import completion_waiters as waiting
 from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJob

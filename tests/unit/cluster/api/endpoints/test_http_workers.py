@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import bounds
 
 WORKER = "/v1/workers/w%2F1"
 NOTHING = {
@@ -31,7 +31,7 @@ async def test_worker_instruction_can_be_set_read_and_cleared(api) -> None:
 
 
 async def test_worker_instruction_beyond_the_limit_gets_429_with_a_remedy(api, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "MAX_INSTRUCTIONS", 1)
+    monkeypatch.setattr(bounds, "MAX_INSTRUCTIONS", 1)
     await api.request("POST", f"{WORKER}/quiet")
     reply = await api.request("POST", "/v1/workers/another/quiet")
     assert (reply.status, reply.body["type"]) == (429, "urn:timeball:problem:overloaded")

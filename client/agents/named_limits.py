@@ -1,0 +1,105 @@
+"""Takes from named limits for each call of a model, and holds them when its provider says 429.
+
+The acquisitions `support/limits` and `support/limits 2` pay for `support/model` and
+`support/model 2`. Their keys and costs may use the task's arguments, and the name of the `model`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.client.agents import calls, retries
+from timeball.client.definitions.named_limits import AnyLimit, as_limits
+from timeball.client.durable.methods.acquisitions import uses_of
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.context import current_execution
+from timeball.client.messages import MAX_COST, LimitUse
+
+Limits = Iterable[AnyLimit]
+CountTokens = Callable[[Any], int | None]
+"""Returns the tokens of a stored response; 0 or None if the provider has not reported them."""
+
+
+class ModelLimits:
+    """The `limits` and `token_limits` of an agent. Raises TypeError or ValueError."""
+
+    def __init__(self, limits: Limits = (), token_limits: Limits = ()) -> None:
+        self._fixed = as_limits(limits)
+        self._all = as_limits([*self._fixed, *as_limits(token_limits)])
+
+    def __bool__(self) -> bool:
+        return bool(self._all)
+
+    def warn_if_ignored(self) -> None:
+        """Call this where an agent makes no checkpoints of its own."""
+        if self and (run := current_execution(required=False)) is not None:
+            run.warn(
+                "an agent runs inside a checkpoint or an ordinary tool, where it cannot wait, so "
+                "its limits are ignored; move it to the task or to a tool with uses_durable_calls"
+            )
+
+    async def checkpoint(
+        self,
+        name: str,
+        request: Callable[[], Awaitable[Any]],
+        model: str,
+        count: CountTokens,
+        pause_after: Callable[[Exception], timedelta | None] = retries.pause_after,
+    ) -> Any:
+        """Like `calls.checkpoint`, for a request to the model of this name."""
+        if not self or (run := calls.durable_run()) is None:
+            self.warn_if_ignored()
+            return await calls.checkpoint(name, request)
+        uses = uses_of(run, self._all, model=model)
+
+        async def call() -> Any:
+            try:
+                return await request()
+            except Exception as error:
+                if (pause := pause_after(error)) is not None:
+                    with suppress(TimeballError):  # the provider's error matters more
+                        for use in uses:
+                            await run.hold_limit(use, pause)
+                raise
+
+        async with await run.acquire(run.next_name(_name_before(name)), *uses) as acquired:
+            stored = await calls.checkpoint(name, call)
+            await acquired.settle(*self._real(uses, count(stored)))
+        return stored
+
+    def checkpoint_sync(
+        self, name: str, request: Callable[[], Any], model: str, count: CountTokens
+    ) -> Any:
+        """Like `checkpoint`, for a plain function."""
+        if not self or (run := calls.durable_run()) is None:
+            self.warn_if_ignored()
+            return calls.checkpoint_sync(name, request)
+        uses = uses_of(run, self._all, model=model)
+
+        def call() -> Any:
+            try:
+                return request()
+            except Exception as error:
+                if (pause := retries.pause_after(error)) is not None:
+                    with suppress(TimeballError):
+                        for use in uses:
+                            run.sync.hold_limit(use, pause)
+                raise
+
+        with run.sync.acquire(run.next_name(_name_before(name)), *uses) as acquired:
+            stored = calls.checkpoint_sync(name, call)
+            acquired.settle(*self._real(uses, count(stored)))
+        return stored
+
+    def _real(self, uses: tuple[LimitUse, ...], tokens: int | None) -> list[LimitUse]:
+        of_tokens = uses[len(self._fixed) :]
+        return [replace(use, cost=min(tokens, MAX_COST)) for use in of_tokens] if tokens else []
+
+
+def _name_before(name: str) -> str:
+    return name.replace("model", "limits", 1)

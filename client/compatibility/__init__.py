@@ -1,0 +1,1 @@
+"""Keeps the programs and servers of earlier releases working with this client."""

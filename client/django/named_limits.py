@@ -1,0 +1,48 @@
+"""Named limits for tasks of Django's Tasks API, whose decorator takes no options of a backend."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
+from timeball.client.messages import LimitUse
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_ATTRIBUTE = "timeball_limits"
+
+
+def limited(*limits: AnyLimit) -> Callable[[F], F]:
+    """Give a Django task named limits. Put it below Django's `@task`.
+
+    Raises TypeError if a limit names an argument that the function lacks.
+    """
+    checked = as_limits(limits)
+
+    def decorate(function: F) -> F:
+        if not callable(function):
+            raise TypeError("put @limited(...) below @task, directly on the function")
+        for limit in checked:
+            if isinstance(limit, Limit):
+                limit.check_arguments(inspect.signature(function), function.__qualname__)
+        setattr(function, _ATTRIBUTE, (*getattr(function, _ATTRIBUTE, ()), *checked))
+        return function
+
+    return decorate
+
+
+def declared_limits(task: Any) -> tuple[AnyLimit, ...]:
+    """Return what `limited` has given a Django task."""
+    return getattr(task.func, _ATTRIBUTE, ())
+
+
+def limits_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[LimitUse, ...]:
+    """Return the keys and costs of a call. Raises TypeError if the arguments do not fit."""
+    if not (limits := declared_limits(task)):
+        return ()
+    context = [None] if task.takes_context else []
+    bound = inspect.signature(task.func).bind(*context, *args, **kwargs)
+    bound.apply_defaults()
+    return resolve_limits(limits, {**kwargs, **bound.arguments})

@@ -1,0 +1,438 @@
+"""`CallRunner`: takes each durable call of a lease from its name to its outcome.
+
+    call ──▶ number its name ──▶ stored? ──▶ no: write the facts, run it, write ──▶ pending?
+                                    └──▶ yes: compare its hash ─────────────────────▶  ├ no: outcome
+                                                                                       └ yes: wait
+
+One coroutine serves both forms of a call. With `blocking` it never suspends, as in `SyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.durable.methods.acquisitions import Acquisitions
+from timeball.client.durable.methods.error_writer import ErrorWriter
+from timeball.client.durable.methods.patches import Patches
+from timeball.client.durable.methods.requests import (
+    CloseCall,
+    NoRoom,
+    RequestCall,
+    past_rejections,
+    takes_message,
+)
+from timeball.client.durable.observed.branches import current_branch, is_alone
+from timeball.client.durable.record.calls import (
+    DeadlineCall,
+    DurableCall,
+    Fields,
+    ReceiveCall,
+    ValueCall,
+)
+from timeball.client.durable.record.checkpoint_values import is_raised, warn_if_sensitive
+from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.names import Changes, Names
+from timeball.client.durable.record.raised import (
+    KINDS_WITH_EFFECTS,
+    Raised,
+    Reactions,
+    decode_error,
+)
+from timeball.client.durable.record.table import CheckpointTable, copied
+from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.replay.interruptions import Cleanup, Interruptions
+from timeball.client.durable.replay.time_limits import Expired, TimeLimits
+from timeball.client.durable.replay.waits import Waits
+from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED, Durable
+from timeball.client.messages import Checkpoint, digest_of
+from timeball.client.tasks.schedules import django_transactions
+from timeball.client.transport.scopes import current_loop
+
+
+class CallRunner:
+    """Stores, replays and waits for the calls of one `DurableRun`. Any thread may make them."""
+
+    def __init__(
+        self,
+        run: Durable,
+        writer: Writer,
+        context: ExecutionContext,
+        decision: Decision,
+        table: CheckpointTable,
+        interruptions: Interruptions,
+        waits: Waits,
+    ) -> None:
+        self._run = run
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+        self._table = table
+        self._interruptions = interruptions
+        self._waits = waits
+        waits.before_suspending = self._queue_last_facts
+        waits.on_suspending = self._warn_of_unreached
+        self._lock = threading.Lock()
+        self.errors = ErrorWriter(context, decision, table, waits)
+        self.begin()
+
+    def begin(self) -> None:
+        """Create the state of one call of the handler."""
+        self._names = Names()
+        self.has_closed_inbox = False
+        self._waits.scopes.rewind()
+        self.raised = Raised(self._context)
+        self._reactions = Reactions(self._table.stored)
+        self._changes = Changes(self._context, self._table)
+        self.cleanup = Cleanup(self._context, self._table, self._writer.clock)
+        create = partial(self._finish, then=_go_on)
+        self.limits = TimeLimits(
+            self._writer,
+            self._context,
+            self._table,
+            self._decision,
+            self._interruptions,
+            self._waits,
+            create,
+        )
+        self.patches = Patches(self._context, self._table, self.limits, self._waits)
+        self.acquisitions = Acquisitions(
+            self._run, self._context, self._decision, self._table, self._waits, self.limits.made
+        )
+
+    def admit(self, call: DurableCall, blocking: bool) -> None:
+        """Number a call's name, and compare the call with those of earlier runs."""
+        call.call_hash = 0 if UNCHECKED.get() else call.hash()
+        branch = current_branch(blocking or current_loop() is None)
+        with self._lock:
+            try:
+                surplus = self.limits.name_if_surplus()
+                call.name = surplus or self._names.number(call, branch, self._has_stored_end)
+                self.limits.made.add(call.name)
+                self._changes.note_call(call)
+            except (CheckpointError, CheckpointMismatch) as error:
+                self._decision.fail(error)
+        self._table.streams.note_call(call)
+        self.raised.note_call(branch)
+        self._reactions.note_call(call.name)
+        self.cleanup.note_call(call, blocking, self._has_stored_end)
+        self.acquisitions.note_call(call)
+        self.patches.note_call(call.name)
+        if call.name not in self._table.stored:
+            self._check_inbox(call)
+            if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
+                self._decision.fail(left_out)
+            if call.kind in KINDS_WITH_EFFECTS:
+                self.raised.note_effect()
+
+    def _check_inbox(self, call: DurableCall) -> None:
+        """Refuse a new call that would wait for ever, or let the task end with a message unseen."""
+        if self.has_closed_inbox and takes_message(call):
+            self._decision.fail(f"{call.name!r} waits for a message, but the inbox is closed")
+        if isinstance(call, CloseCall):
+            for other in map(self._table.stored.get, list(self._interruptions.unfinished)):
+                if other is not None and other.kind == "receive" and other.message[0] != "$":
+                    self._decision.fail(
+                        f"close_inbox is called while {other.name!r} waits; cancel that first"
+                    )
+
+    async def perform(self, call: DurableCall, blocking: bool) -> Any:
+        """Return the outcome of an admitted call, or raise its error."""
+        await self._finish([call], blocking)
+        while isinstance(call, RequestCall) and call.queue_rejection(self._table):
+            await self._store_facts(call.name, blocking)
+            await self._finish([call := call.next_message()], blocking)
+        if not self.cleanup.is_due and (renewal := self.acquisitions.renewal_if_last(call)):
+            await self._finish([renewal], blocking, then=_go_on)
+        self._table.streams.note_outcome(call)
+        stored = self._table.stored[call.name]
+        self.has_closed_inbox |= isinstance(call, CloseCall) and stored.value is True
+        if _is_error(stored):
+            self._raise_stored(call, stored)
+        self._reactions.note_success(call.name)
+        try:
+            return call.result(copied(stored))
+        except CheckpointMismatch as error:
+            if not isinstance(call, ReceiveCall):
+                self._decision.fail(error)
+            mismatch = error  # the sender's mistake, which the task may handle
+        await self.errors.raise_unless_skipped(call, mismatch, blocking)
+        return await self.perform(call.next_message(), blocking)
+
+    async def first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
+        """Return the name and the outcome of the admitted wait that ends first."""
+        stored = self._table.stored
+        is_new = False
+        while True:
+            calls = [past_rejections(call, self._table) for call in calls]
+            if winner := next((call for call in calls if _winner_marker(call) in stored), None):
+                break
+            is_new = True
+            await self._finish(calls, blocking, then=self._choose_winner)
+        if not (is_new or blocking) and (task := asyncio.current_task()) is not None:
+            self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
+        return winner.given_name, await self.perform(winner, blocking)
+
+    async def _choose_winner(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Store which wait has ended first, and drop the others. A child's result stays."""
+        table = self._table
+        ended = [call for call in calls if table.is_settled(call.name)]
+        winner = min(ended, key=lambda call: table.stored[call.name].end_ms)
+        if isinstance(winner, RequestCall) and winner.queue_rejection(table):
+            await self._store_facts(winner.name, blocking)  # `first` then waits again
+            return
+        kept = [x for x in ended if x.kind == "call" and table.stored[x.name].status == "done"]
+        losers = [call.name for call in calls if call is not winner and call not in kept]
+        self._table.add_value_fact(_winner_marker(winner), winner.name, drop=losers)
+        await self._store_facts(winner.name, blocking)
+
+    async def _store_facts(self, name: str, blocking: bool) -> None:
+        self._waits.add_in_flight(1)
+        try:
+            await self._waits.store_facts(name, blocking)
+        finally:
+            self._waits.add_in_flight(-1)
+
+    async def _finish(
+        self,
+        calls: Sequence[DurableCall],
+        blocking: bool,
+        then: Callable[[Sequence[DurableCall], bool], Awaitable[None]] | None = None,
+    ) -> None:
+        """Return when the checkpoint of one of these calls is settled."""
+        if self._decision.is_made:
+            await self._decision.slow_down(blocking)
+        self._decision.raise_if_stopped(blocking)
+        table, interruptions = self._table, self._interruptions
+        task = None if blocking else asyncio.current_task()
+        for call in calls:
+            self._check_kind(call)
+            if task is not None:
+                interruptions.unfinished[call.name] = task
+                interruptions.unreached.discard(call.name)
+        if task is not None and len(interruptions.unfinished) > len(calls):
+            self._waits.turns.note_overlap(task)
+        is_cancelled = False
+        try:
+            timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
+            interruptions.warn_if_started_over(calls[0].name, timers)
+            self.limits.note_call(calls[0], task)
+            await self.limits.raise_if_late(calls, task)
+            if task is not None and interruptions.is_held(calls, timers):
+                await self._waits.hold(calls, task)
+            if is_cancelled := self.cleanup.stops(calls):
+                if task is None:
+                    self.cleanup.raise_now(True)
+                await self._waits.until_cancelled(calls[0].name, task, self.cleanup)
+            if is_new := not any(table.is_settled(call.name) for call in calls):
+                await self._settle_or_raise(calls, task, may_stay=then is None)
+                await self.limits.raise_if_late(calls, task)
+                if task is not None and timers and interruptions.is_held(calls, timers):
+                    await self._waits.hold(calls, task)
+            if then is None:
+                await self._waits.take_turn(calls[0].name, task, is_new)
+                self.patches.note_outcome(calls[0].name, task)
+                if task is not None and timers and interruptions.is_held(calls, timers):
+                    await self._waits.hold(calls, task)  # another branch has found their deadline
+            else:
+                with self._waits.turns.paused():
+                    await then(calls, blocking)
+        except BaseException as error:
+            if not (self._decision.is_made or is_cancelled):
+                for call in calls:
+                    self._note_unfinished(call, error, task)
+                if not self._context.is_interrupted:
+                    table.streams.note_failure(calls)
+            raise
+        finally:
+            for call in calls:
+                interruptions.unfinished.pop(call.name, None)
+
+    def _check_kind(self, call: DurableCall) -> None:
+        stored = self._table.stored.get(call.name)
+        if stored is not None and stored.kind != call.kind and not _is_error(stored):
+            self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
+
+    def _note_unfinished(
+        self, call: DurableCall, error: BaseException, task: asyncio.Task[Any] | None
+    ) -> None:
+        self._names.note_unfinished(call)
+        if call.name not in self._table.stored and isinstance(error, Exception):
+            self.errors.hashes[call.name] = call.call_hash
+            self.raised.add(call.name, error, task or current_branch(True))
+        elif isinstance(error, Expired):
+            self._interruptions.note_cancelled(call, task or current_branch(True))
+        elif (
+            task and isinstance(error, asyncio.CancelledError) and not self._context.is_interrupted
+        ):
+            self._interruptions.note_cancelled(call, task)
+
+    def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
+        error = decode_error(call.name, copied(stored).value, self._context, self._decision.fail)
+        self.raised.stored[call.name] = error
+        self._names.note_unfinished(call)
+        raise error
+
+    def refuse_other_path(self) -> None:
+        """At the handler's end, fail if it has not made the calls that a replay must make."""
+        error = (
+            self._reactions.error(self._context.execution_id)
+            or self._interruptions.missed_deadline()
+        )
+        if error is not None:
+            self._decision.fail(error)
+        self._warn_of_unreached()
+        self._table.streams.discard_unfinished()
+
+    def _warn_of_unreached(self) -> None:
+        # A branch may be cancelled before it has caught up.
+        if not (self._interruptions.unreached or self.cleanup.is_due):
+            self._changes.warn_of_unreached()
+            self.patches.warn_of_unreached()
+            self._interruptions.warn_of_unfound()
+            self._table.streams.end_replay()
+
+    def _has_stored_end(self, name: str) -> bool:
+        """Whether a replay would end this call without a value too."""
+        return name in self.raised.stored or name in self._interruptions.cancelled
+
+    def _queue_last_facts(self) -> None:
+        """A branch may have caught an error and ended, so that no further call stores it."""
+        self.errors.queue_caught(self.raised)
+        self._changes.queue_facts()
+        self._queue_interruptions(None)
+
+    def _queue_interruptions(self, branch: object) -> None:
+        if (error := self._interruptions.missed_deadline()) is not None:
+            self._decision.record(error)
+        self._interruptions.queue_facts(branch, self.raised.has_open)
+
+    async def _settle_or_raise(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
+    ) -> None:
+        """The error of a function is an outcome too, so it waits for its turn."""
+        try:
+            await self._settle(calls, task, may_stay)
+        except Exception:
+            if not (self._decision.is_made or self._context.is_interrupted):
+                await self.errors.mark_tried(calls[0], task is None)
+                await self._waits.take_turn(calls[0].name, task, is_new=True)
+            raise
+
+    async def _settle(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
+    ) -> None:
+        """Create the checkpoints that are missing, and wait until one is no longer pending."""
+        call, blocking, table = calls[0], task is None, self._table
+        if renewal := self.acquisitions.renewal_of(call.paid_by):
+            await self._settle([renewal], task, may_stay=False)
+            if not table.is_settled(renewal.name):  # a time limit has expired
+                return
+        branch, called_s = task or current_branch(True), self._writer.clock()
+        may_stay = may_stay and not blocking and call.name not in table.stored
+        self.raised.note_call(branch)
+        self._waits.add_in_flight(1)
+        try:
+            if task is not None:
+                await asyncio.sleep(0)  # a cancellation that is due comes before the effect
+                self._waits.add_branch(task)
+            await self.errors.store(self.raised, blocking)
+            self._queue_interruptions(branch)
+            if task is not None and not isinstance(call, ValueCall | DeadlineCall):
+                timers = self._interruptions.timers_around(call.name, task)
+                self._interruptions.queue_deadlines(timers)
+            self._decision.raise_if_stopped(blocking)
+            await self._waits.store_facts(call.name, blocking)
+            for each in calls:
+                if each.name not in table.stored:
+                    await self._store(each, blocking)
+                if table.is_settled(each.name) or isinstance(each, DeadlineCall):
+                    return
+        finally:
+            self._waits.add_in_flight(-1)
+        if (
+            may_stay
+            and (stored := table.stored.get(call.name))
+            and self._waits.may_stay(call, stored)
+        ):
+            await self._waits.stay(call, stored, called_s)
+        else:
+            deadlines = self.limits.deadlines_to_wait_for(task)
+            await self._waits.until_settled([*calls, *deadlines], blocking)
+        while self._should_hand_over(call, blocking):  # it was paused while it waited
+            self._waits.add_in_flight(1)
+            try:
+                await self._waits.hand_over(call.name, blocking)
+            finally:
+                self._waits.add_in_flight(-1)
+
+    async def _store(self, call: DurableCall, blocking: bool) -> None:
+        """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
+        fields = self._table.take_unstored(call) if call.kind == "value" else None
+        while fields is None and self._should_hand_over(call, blocking):
+            await self._waits.hand_over(call.name, blocking)
+        try:
+            fields = fields or await self._create(call, blocking)
+            stored = await self._table.write(call, fields, blocking)
+        except (asyncio.CancelledError, ExecutionCancelled):
+            if self._context.may_finish and isinstance(call, ValueCall):
+                storing = self.cleanup.store_interrupted(call, fields, blocking)
+                await storing if blocking else self._waits.record(storing)
+            raise
+        except NoRoom as refusal:
+            stored = None
+            self._table.note_refusal(f"send the request of {call.name!r}", refusal)
+        if stored is None and fields is not None and call.kind == "value":
+            self._table.keep_unstored(call, fields)
+        if stored is None and call.kind != "call":
+            await self._waits.leave(call.name, blocking)
+
+    def _should_hand_over(self, call: DurableCall, blocking: bool) -> bool:
+        """A handover must not discard an error or an open transaction.
+
+        A pause stops every call. Otherwise only functions wait, and not before any work is stored.
+        """
+        if not self.errors.can_resume or isinstance(call, DeadlineCall):
+            return False
+        table, handover = self._table, self._writer.handover_of(self._context.token)
+        is_asked = call.kind == "value" and table.stored and (table.is_short or handover)
+        if not (is_asked or handover == "paused"):
+            return False
+        return sys.exception() is None and not (blocking and django_transactions())
+
+    async def _create(self, call: DurableCall, blocking: bool) -> Fields:
+        outer = INSIDE.set((self._run, call.repeats or call.name))
+        current = CURRENT.set(self._context)  # a thread does not inherit it
+        try:
+            with self._table.streams.creating(call):
+                fields = await call.create(blocking)
+        except CheckpointError as error:
+            self._decision.fail(error)
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                INSIDE.reset(outer)
+                CURRENT.reset(current)
+        if call.kind == "value":
+            warn_if_sensitive(self._context, "value", call.name, fields["value"])
+        elif "job" in fields:
+            warn_if_sensitive(self._context, "call", call.name, fields["job"])
+        return fields
+
+
+async def _go_on(_calls: Sequence[DurableCall], _blocking: bool) -> None:
+    """A new deadline has no outcome that would take a turn."""
+
+
+def _winner_marker(call: DurableCall) -> str:
+    return f"$first-{digest_of(call.name)}"
+
+
+def _is_error(stored: Checkpoint) -> bool:
+    return stored.kind == "value" and not stored.message and is_raised(stored.value)

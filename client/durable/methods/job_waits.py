@@ -1,0 +1,66 @@
+"""`run.wait_for`: a call that waits for an existing job instead of creating a child."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from timeball.client.api.sync_client import invoke
+from timeball.client.durable.errors import JobFailed
+from timeball.client.durable.record.calls import DurableCall, Fields
+from timeball.client.durable.record.handles import task_of
+from timeball.client.errors import from_problem
+from timeball.client.messages import Checkpoint, JobCreated, clip, split_result
+from timeball.client.outbox.destination import ID_PREFIX, RowPending, finding_client
+from timeball.client.tasks.results import SyncTaskJob, TaskJob
+from timeball.client.values.hashes import hash_of
+
+_CHECK_MS, _RELAY_CHECKS = 100, 100
+
+
+class JobWait(DurableCall):
+    """`wait_for`. The cluster stores it as a call without a child."""
+
+    kind = "call"
+
+    def __init__(self, name: str, job: object) -> None:
+        super().__init__(name)
+        self._task = task_of(job) if isinstance(job, TaskJob | SyncTaskJob) else None
+        if isinstance(job, JobCreated):
+            if job.problem is not None:
+                raise from_problem(job.problem)
+            job = job.execution_id or job.job_id
+        if not (isinstance(job, str) and job):
+            raise TypeError(
+                f"wait_for {name!r} needs the handle or the id of a job, got {clip(repr(job), 80)};"
+                " to start a job and wait for it, use `call`"
+            )
+        self._id = job
+
+    def hash(self) -> int:
+        return hash_of("wait_for", [self._id])
+
+    async def create(self, blocking: bool) -> Fields:
+        if self._id.startswith(ID_PREFIX):
+            self._id = await self._relayed(blocking)
+        return self.poll()
+
+    async def _relayed(self, blocking: bool) -> str:
+        """Return the execution of an outbox's row. Raises `RowPending` if no relay sends it."""
+        client = finding_client(self._id, self._task and self._task.app, blocking)
+        for _ in range(_RELAY_CHECKS):
+            with suppress(RowPending):
+                return str((await invoke(client, "wait", self._id, wait_ms=_CHECK_MS)).execution_id)
+        return str((await invoke(client, "execution", self._id)).execution_id)
+
+    def poll(self) -> Fields:
+        return {"awaited_id": self._id}
+
+    def result(self, stored: Checkpoint) -> Any:
+        if stored.error is not None:
+            raise JobFailed(self.name, stored.child_id, stored.error)
+        value, types = split_result(stored.value)
+        try:
+            return value if self._task is None else self._task._result_type(value, types)
+        except TypeError as error:
+            raise self.mismatch(error) from None

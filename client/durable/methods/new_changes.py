@@ -1,0 +1,46 @@
+"""Keeps a replay from making an enqueue, a message or another change that the task never reached.
+
+A replay may be faster than the run that a time limit or a cancellation has cut short. A change that
+is not in the enqueue log then lies beyond that point, and is stopped like a new durable call. While
+stored calls are still to be made, the change may instead precede them, with other arguments or
+after a deploy. It waits for other branches to make them, and otherwise goes ahead with a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from timeball.client.durable.replay.interruptions import Cleanup
+from timeball.client.durable.replay.time_limits import TimeLimits
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.transport.scopes import current_loop
+
+_CHECK_S, _MAX_CHECKS = 0.05, 100
+
+
+async def stop_if_unreached(
+    context: ExecutionContext, limits: TimeLimits, cleanup: Cleanup, blocking: bool
+) -> None:
+    """Return if the caller may make a new change. With `blocking` it never suspends."""
+    is_thread = current_loop() is None
+    task = None if blocking or is_thread else asyncio.current_task()
+    is_cancelled = not cleanup.allows_new(is_thread)
+    expiring = [limit for limit in limits.around() if limit.must_expire()]
+    if not (is_cancelled or expiring):
+        return
+    for _ in range(1 if task is None else _MAX_CHECKS):
+        if limit := next((each for each in expiring if each.is_overdue()), None):
+            if task is None or limit.applies_by_raising(task):
+                raise limit.expire_by_raising()
+            await limit.until_expired()
+        elif is_cancelled and not cleanup.unmade:
+            if task is None:
+                cleanup.raise_now(is_thread)
+            await limits.waits.until_cancelled("$change", task, cleanup)
+        elif task is not None:
+            await asyncio.sleep(_CHECK_S)
+    context.warn(
+        "a replay has made a new enqueue, message or other change, although an earlier run was cut "
+        "short by a time limit or a cancellation and may never have got that far. Make the call "
+        "in a checkpoint"
+    )

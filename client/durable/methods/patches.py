@@ -1,0 +1,201 @@
+"""`run.patched`: whether a run takes the code that a deploy has added.
+
+    $patch-…   [name, pass, answer, reason]; False also stands for the earlier passes that have no
+               fact, and its reason is the stored call that was still to be made
+
+An answer is queued at once, so it is stored before any call that begins later. If the table has a
+call that the replay has yet to make, and no answer, then code without the patch has passed here.
+Outcomes are replayed in their recorded order (see `order`), so this holds across async branches,
+unless one waits outside a durable call and lags behind. That does not matter to a branch that has
+got further than in any earlier run. Any other is warned about if no stored call of its own follows.
+An answer never waits and takes no turn, so adding or removing a patch changes no race.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from contextvars import ContextVar
+
+from timeball.client.durable.observed.branches import Task, current_branch, is_alone, root_of
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.names import TRIED, Names
+from timeball.client.durable.record.raised import MARKER
+from timeball.client.durable.record.table import PATCH, CheckpointTable
+from timeball.client.durable.replay.interruptions import calls_behind
+from timeball.client.durable.replay.time_limits import TimeLimits
+from timeball.client.durable.replay.waits import Waits
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.enqueue_log import ENQUEUED
+from timeball.client.messages import Checkpoint, digest_of
+from timeball.client.transport.scopes import current_loop
+
+_CHECK_S, _CATCH_UP_S = 0.005, 5.0
+
+_REACHED: ContextVar[tuple[object, int]] = ContextVar("timeball_reached", default=(None, -1))
+"""The call of the handler, and the highest place in the table that this branch has replayed."""
+_AHEAD: ContextVar[object] = ContextVar("timeball_ahead", default=None)
+"""The call of the handler, if this branch has seen an outcome that no earlier run has seen."""
+_DOUBTED: ContextVar[tuple[str, ...]] = ContextVar("timeball_doubted", default=())
+"""The patches that were False in this branch since it last made a stored call."""
+
+
+class Patches:
+    """The patches of one call of a handler. Any thread may ask for one."""
+
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, limits: TimeLimits, waits: Waits
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._limits = limits
+        self._waits = waits
+        self._places = {each.name: place for place, each in enumerate(limits.delivered)}
+        self._reached = -1
+        self._unmade: list[tuple[int, str]] | None = None
+        """The calls of earlier runs with their places. Those that are made leave from the end."""
+        self._new: set[tuple[str, int]] = set()
+        self._old: dict[str, int] = {}
+        """The passes that are stored as True, and for each name the last that is False."""
+        self._reasons: dict[str, str] = {}
+        """By a stored call that was still to be made, a patch that was False because of it."""
+        self._stored_reasons: dict[tuple[str, int], str] = {}
+        for fact in limits.delivered:
+            if fact.name.startswith(PATCH):
+                name, number, is_new, reason = fact.value
+                self._note(name, number, is_new)
+                self._stored_reasons[name, number] = reason
+        self._doubted: set[str] = set()
+        """The patches that may be False only because of the calls of another branch."""
+        self._names = Names()
+        self._passes: dict[str, tuple[object, int, bool]] = {}
+        """By name: the line that has asked first, how often it has, and its latest answer."""
+        self._asking: dict[threading.Thread, int] = {}
+        """The threads that wait for the others, with the time of their latest replayed outcome."""
+        self._lock = threading.RLock()
+
+    def note_call(self, name: str) -> None:
+        """Record that the current branch makes a durable call."""
+        if (place := self._places.get(name)) is not None:
+            self._reached = max(self._reached, place)
+            _REACHED.set((self, max(self._reached_in_branch(), place)))
+            if self._doubted:
+                self._doubted -= set(self._doubted if _is_only_branch() else _DOUBTED.get())
+                _DOUBTED.set(())
+
+    def note_outcome(self, name: str, task: Task | None) -> None:
+        """Record that the current branch sees the outcome of a call."""
+        is_first_seen = name in self._places and name in self._waits.turns.newly_placed
+        # The handler's own task may have been alone in an earlier run, which then recorded nothing.
+        if is_first_seen and task is not None and root_of(task) is not task:
+            _AHEAD.set(self)
+
+    def answer(self, name: str, line: object) -> bool:
+        """Return whether to take the new code. Raises `CheckpointError`.
+
+        Each pass of a loop gets an answer of its own. Another `line` that asks for the same name
+        gets the latest one, so that both parts of a change are taken or neither.
+        """
+        first_line, number, latest = self._passes.get(name, (line, 0, False))
+        if line != first_line:
+            return latest
+        place = self._places.get(_fact_of(name, number + 1), math.inf)
+        if any(x.is_overdue() and self._places[x.expiry] < place for x in self._limits.around()):
+            return False  # an earlier run expired before it got here, so this is no pass
+        is_thread = current_loop() is None
+        with self._lock:
+            self._names.number(DurableCall(name), current_branch(is_thread), lambda _: True)
+        number += 1
+        is_new, reason = (name, number) in self._new, self._stored_reasons.get((name, number), "")
+        if not is_new and number > self._old.get(name, 0):
+            is_new = not (self._has_thread_passed() if is_thread else self._has_passed())
+            if not is_new:  # one fact serves all the passes that a replay finds
+                reason = self._unmade[-1][1] if self._unmade else ""
+                self._table.unqueue(_fact_of(name, self._old.get(name, 0)))
+                if not (is_thread or _is_only_branch()):
+                    self._doubted.add(name)
+                    _DOUBTED.set((*_DOUBTED.get(), name))
+            self._note(name, number, is_new)
+            self._table.add_value_fact(_fact_of(name, number), [name, number, is_new, reason])
+        if reason:  # the run that has answered may have stopped before it could warn
+            self._reasons[reason] = name
+        self._passes[name] = line, number, is_new
+        return is_new
+
+    def warn_of_unreached(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        for call, name in list(self._reasons.items()):
+            if call not in self._limits.made:
+                self._context.warn(
+                    f"patched({name!r}) was False because an earlier run had made the call "
+                    f"{call!r}, which this replay has not made. If that call came before the "
+                    "patch, the answer may be wrong: keep making it, and get a loop's items from a "
+                    "checkpoint"
+                )
+        for name in sorted(self._doubted):
+            self._context.warn(
+                f"patched({name!r}) was False, but only other branches have stored later calls. If "
+                "its branch waits outside a durable call before the patch, the answer may be "
+                "wrong: make that wait durable"
+            )
+
+    def _note(self, name: str, number: int, is_new: bool) -> None:
+        if is_new:
+            self._new.add((name, number))
+        else:
+            self._old[name] = max(self._old.get(name, 0), number)
+
+    def _reached_in_branch(self) -> int:
+        owner, place = _REACHED.get()
+        return place if owner is self else -1
+
+    def _has_passed(self) -> bool:
+        """A call that precedes what this branch has replayed is one that a deploy has removed."""
+        reached = self._reached if _is_only_branch() else self._reached_in_branch()
+        delivered, enqueues = self._limits.delivered, self._context.started_work
+        with self._lock:
+            if (unmade := self._unmade) is None:
+                unmade = self._unmade = [
+                    (place, name) for place, x in enumerate(delivered) for name in _calls_of(x)
+                ]
+            while unmade and unmade[-1][1] in self._limits.made:
+                unmade.pop()
+            if unmade and unmade[-1][0] > reached and _AHEAD.get() is not self:
+                return True
+        has_changes = enqueues is None or enqueues.has_unmatched  # None until the first change
+        return has_changes and any(x.name.startswith(ENQUEUED) for x in delivered[reached + 1 :])
+
+    def _has_thread_passed(self) -> bool:
+        """Threads have no recorded order, so the others first replay what they can.
+
+        Of several that ask, the one that got here first in the earlier run decides first.
+        """
+        thread, reached = threading.current_thread(), self._reached_in_branch()
+        self._asking[thread] = self._limits.delivered[reached].end_ms if reached >= 0 else 0
+        until_s = time.monotonic() + _CATCH_UP_S
+        try:
+            while self._has_passed():
+                asking = self._asking.copy()
+                is_first = min(asking, key=asking.__getitem__) is thread
+                if is_first and not self._waits.are_threads_working(asking):
+                    return self._has_passed()
+                if time.monotonic() >= until_s:
+                    return True
+                time.sleep(_CHECK_S)
+            return False
+        finally:
+            del self._asking[thread]
+
+
+def _is_only_branch() -> bool:
+    return is_alone(current_branch(current_loop() is None))
+
+
+def _calls_of(stored: Checkpoint) -> list[str]:
+    """A call that has raised was made too."""
+    return [stored.value] if stored.name.startswith((TRIED, MARKER)) else calls_behind(stored)
+
+
+def _fact_of(name: str, number: int) -> str:
+    return f"{PATCH}{digest_of(name)}-{number}"

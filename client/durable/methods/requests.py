@@ -1,0 +1,261 @@
+"""The durable calls that receive a request, reply to one, ask another job and close the inbox.
+
+A request is a message, and its reply is a value that names that message. `ask` is three calls: it
+sends with the key of a checkpoint, waits until the cluster has an outcome, and stores that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.api.sync_client import invoke
+from timeball.client.definitions.times import Duration
+from timeball.client.durable.errors import (
+    CheckpointError,
+    CheckpointMismatch,
+    ReceiveTimeout,
+    StoredFailure,
+)
+from timeball.client.durable.record.calls import DurableCall, Fields, ReceiveCall
+from timeball.client.durable.record.checkpoint_values import value_type
+from timeball.client.durable.record.names import MAX_NAME
+from timeball.client.durable.record.table import CheckpointTable, copied
+from timeball.client.errors import InvalidRequest, Overloaded
+from timeball.client.handlers.context import ExecutionContext, current_execution, masker_of
+from timeball.client.handlers.durable_methods import COLLECTING
+from timeball.client.handlers.request_methods import SyncTaskRequest, TaskRequest
+from timeball.client.messages import (
+    CLOSE_MESSAGE,
+    MAX_REPLY_ERROR_CHARS,
+    REPLY_MESSAGE,
+    Checkpoint,
+    ReplyError,
+    RequestView,
+    clip,
+    digest_of,
+)
+from timeball.client.outbox.destination import reading_client
+from timeball.client.tasks.replies import ReplyTimeout, RequestFailed, reply_of
+from timeball.client.values.hashes import hash_of
+from timeball.client.values.value_types import encode_message
+
+WRONG_TYPE = "InvalidRequest"
+"""The error type with which a request is rejected whose value does not fit."""
+_REJECTED = "$rejected-"
+
+
+def _error(context: ExecutionContext, error_type: str, text: str) -> ReplyError:
+    if (masker := masker_of(context)) is not None:
+        text = masker.mask(text)
+    text = text.encode(errors="backslashreplace").decode()
+    return ReplyError(error_type, clip(text, MAX_REPLY_ERROR_CHARS - 10))
+
+
+class RequestCall(ReceiveCall):
+    """`receive_request`. One that does not fit is rejected, and the next one takes its place."""
+
+    def __init__(
+        self,
+        name: str,
+        annotation: Any,
+        timeout_ms: Duration | None,
+        context: ExecutionContext,
+        blocking: bool,
+    ) -> None:
+        super().__init__(name, annotation, timeout_ms)
+        self._context = context
+        self._is_blocking = blocking or COLLECTING.get()
+        self._first_name = ""
+        self._has_replied = False
+
+    def result(self, stored: Checkpoint) -> Any:
+        value = super().result(stored)
+        if not stored.message_id:
+            raise CheckpointError("this cluster is too old for requests: upgrade it")
+        kind = SyncTaskRequest if self._is_blocking else TaskRequest
+        return kind(stored.message_id, value, partial(self._respond, stored.message_id))
+
+    def _respond(
+        self, message_id: str, value: Any, annotation: Any, error: BaseException | str | None
+    ) -> Any:
+        context, name = self._context, self._first_name or self.name
+        if self._has_replied:
+            context.warn("the task has replied twice to one request; the first reply counts")
+        self._has_replied = True
+        error_type = type(error).__name__ if isinstance(error, BaseException) else ""
+        sent = None if error is None else _error(context, error_type, str(error))
+        name = f"{name if len(name) < MAX_NAME - 6 else digest_of(name)} reply"
+        arguments = name, message_id, value, annotation, sent
+        return context.start_durable().start("reply", self._is_blocking, *arguments)
+
+    def next_message(self) -> ReceiveCall:
+        self._first_name = self._first_name or self.name
+        return super().next_message()
+
+    def is_rejected(self, table: CheckpointTable) -> bool:
+        """Whether a stored fact has rejected this call's request."""
+        return _REJECTED + digest_of(self.name) in table.stored
+
+    def queue_rejection(self, table: CheckpointTable) -> bool:
+        """Queue the rejection of a request that does not fit. Return whether there is one."""
+        if self.is_rejected(table):
+            return True
+        stored = table.stored[self.name]
+        if stored.status != "done" or not stored.message_id:
+            return False
+        try:
+            super().result(copied(stored))
+        except CheckpointMismatch as mismatch:
+            others = (x for x in list(table.stored.values()) if x.kind == "value")
+            if any(x.message_id == stored.message_id for x in others):
+                return False  # earlier code has replied to it, so the fault is not the asker's
+            error = _error(self._context, WRONG_TYPE, str(mismatch))
+            name = _REJECTED + digest_of(self.name)
+            table.add_fact(name, "value", reply_to=stored.message_id, error=error)
+            return True
+        return False
+
+
+def past_rejections(call: DurableCall, table: CheckpointTable) -> DurableCall:
+    """Return the call that stands for this one, once its rejected requests are passed over."""
+    while isinstance(call, RequestCall) and call.is_rejected(table):
+        call = call.next_message()
+    return call
+
+
+def takes_message(call: DurableCall) -> bool:
+    """Whether a call waits for a message in the inbox."""
+    return isinstance(call, ReceiveCall) and not isinstance(call, _ReplyWait)
+
+
+class ReplyCall(DurableCall):
+    """`request.reply` and `request.reject`."""
+
+    kind = "value"
+
+    def __init__(
+        self, name: str, message_id: str, value: Any, annotation: Any, error: ReplyError | None
+    ) -> None:
+        super().__init__(name)
+        self._value, self._annotation = value, annotation
+        self._fields = {"reply_to": message_id, "error": error}
+
+    def poll(self) -> Fields:
+        try:
+            return {"value": encode_message(self._value, self._annotation), **self._fields}
+        except InvalidRequest as error:
+            raise CheckpointError(f"{self.name!r} cannot be stored: {error}") from None
+
+
+class CloseCall(DurableCall):
+    """`close_inbox`. A cluster that does not know it lets it time out."""
+
+    kind = "receive"
+
+    def poll(self) -> Fields:
+        return {"message": CLOSE_MESSAGE, "timeout_ms": 0}
+
+    def result(self, stored: Checkpoint) -> bool:
+        if stored.status != "done":
+            raise CheckpointError("this cluster is too old for close_inbox: upgrade it")
+        return bool(stored.value)
+
+
+class NoRoom(Exception):
+    """The cluster has no room for the request of `ask`, so the run suspends and tries again."""
+
+
+class _ClientCall(DurableCall):
+    """A part of `ask` that makes a request to the cluster, and stores plain data."""
+
+    kind = "value"
+
+    def __init__(
+        self, name: str, work: Callable[[bool], Awaitable[Any]], identity: tuple[Any, ...] = ()
+    ) -> None:
+        super().__init__(name)
+        self._work, self._identity = work, identity
+
+    def hash(self) -> int:
+        return hash_of("ask", self._identity) if self._identity else 0
+
+    async def create(self, blocking: bool) -> Fields:
+        return {"value": await self._work(blocking)}
+
+    def result(self, stored: Checkpoint) -> Any:
+        return stored.value
+
+
+class _ReplyWait(ReceiveCall):
+    def __init__(self, name: str, sent: list[str], timeout_ms: Duration | None) -> None:
+        super().__init__(name, Any, timeout_ms)
+        self._sent = sent
+
+    def poll(self) -> Fields:
+        return {**super().poll(), "message": REPLY_MESSAGE + "/".join(self._sent)}
+
+    def result(self, stored: Checkpoint) -> None:
+        if stored.status == "timed_out":
+            raise StoredReplyTimeout(*self._sent)
+
+
+class StoredReplyTimeout(ReplyTimeout, ReceiveTimeout):
+    """The `ReplyTimeout` of `run.ask`, which a retry would only raise again."""
+
+
+class StoredRequestFailed(RequestFailed, StoredFailure):
+    """The `RequestFailed` of `run.ask`, which a retry would only raise again."""
+
+
+REQUEST_CALLS: dict[str, type[DurableCall]] = {
+    "receive_request": RequestCall,
+    "reply": ReplyCall,
+    "close_inbox": CloseCall,
+    "ask": _ClientCall,
+    "ask's wait": _ReplyWait,
+}
+
+
+async def ask(
+    start: Callable[..., Any],
+    blocking: bool,
+    name: str,
+    job: Any,
+    reply_type: Any,
+    wait_ms: Duration | None,
+    message: dict[str, Any],
+) -> Any:
+    """Make the calls of `run.ask`. `message` has the keywords of `Client.send_request`."""
+    kind, given = value_type(reply_type), getattr(job, "id", job)
+    _ReplyWait(name, [], wait_ms)  # refuses a bad duration before anything is sent
+
+    async def make(method: str, *args: Any) -> Any:
+        outcome = start(method, blocking, *args)
+        return outcome if blocking else await outcome
+
+    async def send(blocking: bool) -> list[str]:
+        message_id = message["message_id"] or current_execution().checkpoint_key
+        keywords = {**message, "message_id": message_id, "wait_for_room": False}
+        client = reading_client(given, None, blocking)
+        try:
+            sent = await invoke(client, "send_request", given, **keywords)
+        except Overloaded as error:  # its recipient may need this slot to make room
+            raise NoRoom(str(error)) from None
+        return [sent.execution_id, sent.message_id]
+
+    async def read(blocking: bool) -> Any:
+        client = reading_client(sent[0], None, blocking)
+        view = await invoke(client, "wait_for_reply", *sent, wait_ms=0, consistency="strong")
+        return msgspec.to_builtins(replace(view, result=None)) | {"result": view.result}
+
+    sent = await make("ask", name, send, (given, message["name"], message["value"]))
+    while True:
+        await make("ask's wait", f"{name} wait", sent, wait_ms)
+        request = msgspec.convert(await make("ask", f"{name} reply", read), RequestView)
+        if request.status != "pending":  # as it is again once a dead letter is replayed
+            return reply_of(request, kind, StoredRequestFailed)

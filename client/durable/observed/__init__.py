@@ -1,0 +1,1 @@
+"""What is inferred from frames, closures and asyncio's private state. It must not grow."""

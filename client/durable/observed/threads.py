@@ -1,0 +1,83 @@
+"""The threads of a handler, and whether any of them still works while others wait."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from threading import Thread
+from typing import NamedTuple
+
+from timeball.client.durable.observed import introspection
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import UNCHECKED, Scope
+from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
+
+_UNKNOWN_S = 5.0
+"""How long a wait looks at a thread that may be a library's, and that may never end."""
+
+
+class Blocked(NamedTuple):
+    """The blocking call for which a thread waits."""
+
+    names: Sequence[str]
+    scope: Scope | None
+
+
+class Threads:
+    """The threads of one lease. Any of them may use it."""
+
+    def __init__(self, context: ExecutionContext) -> None:
+        self.blocked: dict[Thread, Blocked] = {}
+        self._context = context
+        self._callers: set[Thread] = set()
+        self._since_s: float | None = None
+
+    def note_caller(self) -> None:
+        """Record that the current thread gets the outcome of a blocking call."""
+        self._callers.add(thread := threading.current_thread())
+        own = HANDLER_THREADS.get(self._context, thread)
+        if own is not thread and not UNCHECKED.get() and introspection.races_threads(own):
+            self._context.warn(
+                "durable calls race in threads, and a replay may see them end in another order. "
+                "Read their futures in a fixed order, or race them in an async task. If the order "
+                "does not matter, make the calls inside `with run.unchecked():`"
+            )
+
+    @contextmanager
+    def blocking(self, names: Sequence[str], scope: Scope | None) -> Iterator[None]:
+        """Record that the current thread waits."""
+        self.blocked[thread := threading.current_thread()] = Blocked(names, scope)
+        try:
+            yield
+        finally:
+            del self.blocked[thread]
+
+    def are_working(self, waiting: Collection[Thread], scoped: Collection[object]) -> bool:
+        """Whether a thread of a plain handler, other than `waiting`, can make progress.
+
+        A thread is a branch of the handler if it has made a call, is in `scoped`, or belongs to a
+        pool that the handler has started. Any other may be a library's, so it counts only at first.
+        """
+        context = self._context
+        if (own := HANDLER_THREADS.get(context)) is None:
+            return False
+        started, branches = threads_of(context), {own, *list(self._callers), *scoped}
+        # A pool that is older than the handler may be running further branches, or other jobs.
+        pools = {_pool_of(thread) for thread in waiting} - {""}
+        shared = [x for x in threading.enumerate() if _pool_of(x) in pools] if pools else []
+        others = {x for x in (*branches, *started, *shared) if isinstance(x, Thread)}
+        for thread in others.difference(waiting):
+            if thread.is_alive() and not introspection.waits_for_threads(thread):
+                is_branch = thread in branches or (thread in started and _pool_of(thread) != "")
+                self._since_s = self._since_s or time.monotonic()
+                if is_branch or time.monotonic() < self._since_s + _UNKNOWN_S:
+                    return True
+        return False
+
+
+def _pool_of(thread: Thread) -> str:
+    """`ThreadPoolExecutor` names its threads after itself: "ThreadPoolExecutor-0_1"."""
+    pool, _, number = thread.name.rpartition("_")
+    return pool if number.isdigit() else ""

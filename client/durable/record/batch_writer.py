@@ -1,0 +1,166 @@
+"""Writes the checkpoints of all of a worker's executions in batches, until they are acknowledged.
+
+One request is in flight, so a lone write waits for nothing and batches grow with the round trip.
+The first write of a name wins, which makes a write safe to repeat. A batch that gets no response
+may be too large for a slow link, so the next is half its size. Each success allows a quarter more.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.compatibility.older_servers import NewerField
+from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, LeaseLost, TimeballError
+from timeball.client.handlers.context import ExecutionCancelled
+from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
+from timeball.client.transport.failover import Backoff
+from timeball.client.transport.flow import Parts
+
+log = logging.getLogger("timeball.worker")
+
+_TIMEOUT_MS = 10_000
+"""After this long without a response, writes whose handlers were interrupted are given up."""
+
+
+class _Write(NamedTuple):
+    item: CheckpointWrite
+    result: asyncio.Future[CheckpointResult]
+    failures: int = 0
+
+
+class CheckpointWriter:
+    """The checkpoint writes of one worker. `denied` gets the rejection of the API key.
+
+    `is_held`, `lose` and `cancel` take the token of a lease.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        denied: Callable[[Exception], None],
+        is_held: Callable[[int], bool],
+        lose: Callable[[int, str], None],
+        cancel: Callable[[int, bool], None],
+    ) -> None:
+        self._client = client
+        self._is_held = is_held
+        self._lose_lease = lose
+        self._cancel = cancel
+        self._denied = denied
+        self._loop = asyncio.get_running_loop()
+        self._queued: list[_Write] = []
+        self._batch_size = MAX_BATCH
+        self._sendable = asyncio.Event()
+        self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
+        self._hashes = NewerField("call_hash", 10_000)
+        self._closed = False
+        self._repeated: set[asyncio.Future[CheckpointResult]] = set()
+
+    async def write(self, item: CheckpointWrite) -> CheckpointResult:
+        """Write a checkpoint. A result that says that the lease is lost interrupts its handler.
+
+        Raises `InvalidRequest` or `Conflict` if the cluster rejects it, or `ExecutionCancelled`.
+        """
+        if self._closed:
+            raise ExecutionCancelled("the worker has stopped")
+        result: asyncio.Future[CheckpointResult] = self._loop.create_future()
+        self._put(_Write(item, result))
+        self._unsettled.add(result)
+        try:
+            return await result
+        finally:
+            self._unsettled.discard(result)
+            self._repeated.discard(result)
+
+    def is_in_order(self) -> bool:
+        """Whether no write is being repeated. Its first try may be stored before later writes."""
+        return not self._repeated and asyncio.get_running_loop() is self._loop
+
+    async def run(self) -> None:
+        """Send writes until cancelled."""
+        try:
+            while await self._sendable.wait():
+                size = self._batch_size
+                batch, self._queued = self._queued[:size], self._queued[size:]
+                if not self._queued:
+                    self._sendable.clear()
+                for part in (parts := Parts(batch)):
+                    await self._send(part, parts)
+                await asyncio.sleep(0)  # the handlers that were answered add their next writes
+        finally:
+            self._closed = True
+            for result in self._unsettled:
+                _raise_in(result, ExecutionCancelled("the worker has stopped"))
+
+    def _put(self, write: _Write) -> None:
+        self._queued.append(write)
+        self._sendable.set()
+
+    async def _send(self, batch: Sequence[_Write], parts: Parts[_Write]) -> None:
+        """Send a batch once. Halve a rejected batch to find the bad item."""
+        items, now_ms = [write.item for write in batch], self._loop.time() * 1_000
+        if omits_hashes := self._hashes.is_omitted(now_ms):
+            items = [replace(item, call_hash=0) for item in items]
+        try:
+            results = await self._client.write_checkpoints(items, timeout_ms=_TIMEOUT_MS)
+        except ACCESS_ERRORS as error:
+            self._denied(error)
+            for write in batch:
+                self._lose(write, f"the cluster has denied access ({error})")
+        except (InvalidRequest, Conflict) as error:
+            if not omits_hashes and self._hashes.rejected_by(error, now_ms):
+                parts.send_next(batch)
+            elif not (isinstance(error, InvalidRequest) and parts.halve(batch)):
+                for write in batch:
+                    _raise_in(write.result, error)
+        except TimeballError as error:
+            self._batch_size = max(len(batch) // 2, 1)
+            self._retry(batch, str(error))
+        else:
+            self._batch_size = min(self._batch_size + self._batch_size // 4 + 1, MAX_BATCH)
+            self._settle(batch, results)
+
+    def _settle(self, batch: Sequence[_Write], results: list[CheckpointResult]) -> None:
+        refused, why = [], ""
+        for write, result in zip(batch, results, strict=True):
+            if result.cancel_requested:
+                self._cancel(write.item.token, result.cleans_up)
+            if result.verdict in ("stale", "finished", "unknown"):
+                lost = f"a checkpoint's write returned {result.verdict!r}"
+                self._lose(write, result.problem.detail if result.problem else lost)
+            elif result.problem and result.status >= 500 and write.item.kind != "call":
+                refused.append(write)
+                why = result.problem.detail
+            elif not write.result.done():
+                write.result.set_result(result)
+        if refused:
+            self._retry(refused, why)
+
+    def _retry(self, writes: Sequence[_Write], why: str) -> None:
+        log.warning("%d checkpoints are not stored yet: %s", len(writes), why)
+        self._repeated.update(write.result for write in writes if not write.result.done())
+        pause_ms = Backoff().draw_ms(min(write.failures for write in writes), self._client.rng)
+        self._loop.call_later(pause_ms / 1_000, self._requeue, writes)
+
+    def _requeue(self, writes: Sequence[_Write]) -> None:
+        for write in writes:
+            if not self._is_held(write.item.token):
+                _raise_in(write.result, ExecutionCancelled("the handler was interrupted"))
+            elif not write.result.done():
+                self._put(write._replace(failures=write.failures + 1))
+
+    def _lose(self, write: _Write, why: str) -> None:
+        self._lose_lease(write.item.token, why)
+        _raise_in(write.result, LeaseLost(f"{write.item.execution_id}: {why}"))
+
+
+def _raise_in(result: asyncio.Future[CheckpointResult], error: Exception) -> None:
+    if not result.done():
+        result.set_exception(error)
+        result.exception()  # its handler may be cancelled before it looks

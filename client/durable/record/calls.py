@@ -1,0 +1,482 @@
+"""The kinds of durable call: what each writes, and what it makes of the stored checkpoint.
+
+With `blocking`, the coroutines here never suspend, as in `SyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import inspect
+import os
+import re
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from datetime import UTC, datetime
+from typing import Any, NoReturn
+
+import msgspec
+
+from timeball.client.definitions.times import Duration, caller_level, duration_ms, instant
+from timeball.client.durable.errors import (
+    CheckpointError,
+    CheckpointMismatch,
+    CheckpointTypeError,
+    ChildFailed,
+    ReceiveTimeout,
+)
+from timeball.client.durable.record.checkpoint_values import (
+    HANDLES_KEY,
+    decode_value,
+    encode_value,
+    return_type,
+    value_type,
+)
+from timeball.client.durable.record.handles import has_handles, with_handles, without_handles
+from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
+from timeball.client.handlers.executors import is_async
+from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
+from timeball.client.hooks.registry import call_blocking
+from timeball.client.messages import (
+    MAX_DELAY_MS,
+    STREAM_NAME,
+    Checkpoint,
+    CheckpointKind,
+    NewJob,
+    clip,
+    digest_of,
+    split_result,
+)
+from timeball.client.runtime import django_project
+from timeball.client.tasks.result_type import ResultType
+from timeball.client.transport.flow import encode_request
+from timeball.client.values.hashes import (
+    exact_hash_of,
+    hash_of,
+    hash_of_job,
+    inputs_of_call,
+    inputs_of_job,
+)
+from timeball.client.values.plain import REMEDY
+from timeball.client.values.value_types import ANY, ValueType, decode_message
+from timeball.client.workflows.follow_ups import as_call
+from timeball.client.workflows.steps import Step
+
+Fields = dict[str, Any]
+"""The fields of a `CheckpointWrite` that depend on its kind."""
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_PROBABLY_SECONDS = 60
+"""A float below this is what one would pass to `asyncio.sleep`."""
+_MAX_THREADS = 1_000
+_is_stream_name = re.compile(STREAM_NAME).fullmatch
+
+
+class DurableCall:
+    """One call. The constructors raise TypeError or ValueError for a bad argument."""
+
+    kind: CheckpointKind
+    name = ""
+    """The numbered name, once the run has given it one."""
+    repeats = ""
+    """The name of the failed call that this one tries again, and whose key it shares."""
+    call_hash = 0
+    takes_limits = False
+    paid_by: DurableCall | None = None
+    """The acquisition that directly precedes a checkpoint in its branch."""
+    shared_streams: dict[str, str] | None = None
+    """The streams of a child that its parent gets too, with their names in the parent."""
+    pinned_to = ""
+    """The version of the run that makes the call, if it is pinned."""
+
+    def __init__(self, given_name: str) -> None:
+        self.given_name = given_name
+        self.scoped_name = given_name
+        """With the prefix of its scope, which the run adds before it numbers the name."""
+
+    async def create(self, blocking: bool) -> Fields:  # noqa: ARG002
+        """Return what to write if the checkpoint does not exist."""
+        return self.poll()
+
+    def poll(self) -> Fields:
+        """Return what to write to learn the status of a pending checkpoint."""
+        raise NotImplementedError
+
+    def result(self, stored: Checkpoint) -> Any:
+        """Return or raise the outcome of a checkpoint that is no longer pending."""
+
+    def hash(self) -> int:
+        """Return what tells this call from one with other arguments; 0 if its name says it all."""
+        return 0
+
+    def exact_hash(self) -> int:
+        """Return a hash of the arguments that `hash` leaves out; 0 if there are none."""
+        return 0
+
+    def may_repeat(self, failed: DurableCall) -> bool:  # noqa: ARG002
+        """Whether this call may be meant as a retry of one that ended without an outcome."""
+        return False
+
+    def mismatch(self, detail: object) -> CheckpointMismatch:
+        return CheckpointMismatch(
+            f"checkpoint {self.name!r} does not fit this code: {detail}. Make the code accept "
+            "what is stored, give the call a new name, or replay the execution from this checkpoint"
+        )
+
+
+class ValueCall(DurableCall):
+    """`checkpoint`."""
+
+    kind = "value"
+    in_thread: Future[Any] | None = None
+    """The outcome of a plain function, which goes on if its async call is cancelled."""
+    _inputs: Sequence[object] = ()
+    """The arguments that `hash` has found."""
+
+    def __init__(
+        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        super().__init__(name)
+        if not callable(function):
+            if inspect.iscoroutine(function):
+                function.close()
+            raise CheckpointTypeError(
+                f"checkpoint {name!r} needs a function, got {type(function).__name__}; write "
+                f"checkpoint({name!r}, function, *args) instead of calling the function"
+            )
+        self._function, self._args, self._kwargs = function, args, kwargs
+        self._type = _checked(return_type, function, f"checkpoint {name!r}")
+
+    def hash(self) -> int:
+        name, self._inputs = inputs_of_call(self._function, self._args, self._kwargs)
+        return hash_of(name, self._inputs)
+
+    def exact_hash(self) -> int:
+        return exact_hash_of(self._inputs)
+
+    async def create(self, blocking: bool) -> Fields:
+        call = functools.partial(self._function, *self._args, **self._kwargs)
+        if blocking:
+            value = call()
+        elif is_async(self._function):
+            value = await call()
+        else:
+            self.in_thread = Future()
+            value = await _in_thread(call, self.in_thread)
+        if inspect.isawaitable(value):
+            value = _wait_blocking(value) if blocking else await value
+        return self._encode(value)
+
+    async def outlast(self) -> Fields | None:
+        """Return what to write for a cancelled call; None if its function has been stopped."""
+        if self.in_thread is None or self.in_thread.cancel():
+            return None
+        value = await asyncio.wrap_future(self.in_thread)
+        return None if inspect.isawaitable(value) else self._encode(value)
+
+    def _encode(self, value: Any) -> Fields:
+        try:
+            if has_handles(value):
+                return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
+            return {"value": encode_value(self._type, value)}
+        except ValueError as error:
+            needs_type = self._type.kind is Any and "annotat" in str(error)
+            hint = ", as the function's return type" if needs_type else ""
+            raise CheckpointError(
+                f"the function of checkpoint {self.name!r} has run, but its value cannot be "
+                f"stored: {error}{hint}"
+            ) from None
+
+    def result(self, stored: Checkpoint) -> Any:
+        try:
+            if isinstance(stored.value, dict) and HANDLES_KEY in stored.value:
+                return with_handles(decode_value(ANY, stored.value[HANDLES_KEY]), self._function)
+            return decode_value(self._type, stored.value)
+        except ValueError as error:
+            raise self.mismatch(f"its value is not of the function's type ({error})") from None
+
+    def may_repeat(self, failed: DurableCall) -> bool:
+        if not isinstance(failed, ValueCall):
+            return False
+        try:
+            return bool((self._args, self._kwargs) == (failed._args, failed._kwargs))
+        except Exception:  # noqa: BLE001 (arrays and the like cannot be compared)
+            return True
+
+
+class SleepCall(DurableCall):
+    """`sleep`."""
+
+    kind = "sleep"
+
+    def __init__(self, name: str, duration: Duration | datetime) -> None:
+        super().__init__(name)
+        self._fields = _end_of(duration, "delay_ms", f"sleep {name!r}")
+
+    def poll(self) -> Fields:
+        return self._fields
+
+
+class DeadlineCall(DurableCall):
+    """The end of a `timeout`. As a receive that times out, it begins again in a dead letter."""
+
+    kind = "receive"
+
+    def __init__(self, name: str, duration: Duration | datetime) -> None:
+        super().__init__(name)
+        self._fields = _end_of(duration, "timeout_ms", f"timeout {name!r}")
+
+    def poll(self) -> Fields:
+        return {"message": "$deadline", **self._fields}
+
+
+class ReceiveCall(DurableCall):
+    """`receive`."""
+
+    kind = "receive"
+
+    def __init__(self, name: str, annotation: Any, timeout_ms: Duration | None) -> None:
+        super().__init__(name)
+        self._type = _checked(value_type, annotation, f"receive {name!r}")
+        self._timeout_ms = None if timeout_ms is None else _delay_ms(timeout_ms, "timeout_ms")
+
+    def poll(self) -> Fields:
+        return {"message": self.given_name, "timeout_ms": self._timeout_ms}
+
+    def result(self, stored: Checkpoint) -> Any:
+        if stored.status == "timed_out":
+            raise ReceiveTimeout(f"no message {self.given_name!r} arrived within its timeout")
+        try:
+            return decode_message(self._type, stored.value)
+        except ValueError as error:
+            raise CheckpointMismatch(
+                f"the message of {self.name!r} is not of the given type ({error})"
+            ) from None
+
+    def skip_request(self) -> ReceiveCall:
+        """Return the receive through which an operator skips this one's message."""
+        request = ReceiveCall(f"skip-{digest_of(self.name)}", Any, None)
+        request.name = f"${request.given_name}"
+        return request
+
+    def next_message(self) -> ReceiveCall:
+        """Return the receive that replaces this one once its message is skipped."""
+        call = copy.copy(self)
+        call.name = f"$next-{digest_of(self.name)}"
+        return call
+
+
+class ChildCall(DurableCall):
+    """`call`."""
+
+    kind = "call"
+
+    def __init__(
+        self, name: str, job: Step[Any] | NewJob, inherit: bool = False, streams: StreamNames = ()
+    ) -> None:
+        super().__init__(name)
+        self.shared_streams = _shared(streams) or None
+        self._inherit = inherit
+        self._call = as_call(job)
+        self._decode = job._decode if isinstance(job, Step) else None
+        self._job = self._call.job
+
+    def hash(self) -> int:
+        encoded = encode_request([self._job.queue, self._job.payload])
+        return hash_of_job(*msgspec.msgpack.decode(encoded))
+
+    def exact_hash(self) -> int:
+        payload = msgspec.msgpack.decode(encode_request([self._job.payload]))[0]
+        return exact_hash_of(inputs_of_job(payload))
+
+    async def create(self, blocking: bool) -> Fields:
+        if isinstance(self._decode, ResultType):  # before the child works in vain
+            try:
+                _ = self._decode.type
+            except TypeError as error:
+                raise CheckpointTypeError(f"call {self.name!r}: {error}") from None
+        if needs_preparing(self._call.task):
+            (self._job,) = prepare([self._call]) if blocking else await aprepare([self._call])
+        return self.poll()
+
+    def poll(self) -> Fields:
+        job = msgspec.Raw(encode_request(self._with_parents_pin(self._job)))
+        return {"job": job, "inherit": self._inherit, "streams": self.shared_streams}
+
+    def _with_parents_pin(self, job: NewJob) -> NewJob:
+        """Keep a task of a pinned parent's app on its version, unless it has `pinned=False`."""
+        task, app = self._call.task, self.pinned_to.partition("@")[0]
+        if task is None or task.app is None or task.app.name != app or "pin" in task.options:
+            return job
+        return msgspec.structs.replace(job, pin=app)
+
+    def result(self, stored: Checkpoint) -> Any:
+        if stored.error is not None:
+            raise ChildFailed(self.name, stored.child_id, stored.error)
+        try:
+            return self._decode(stored.value) if self._decode else split_result(stored.value)[0]
+        except TypeError as error:
+            raise self.mismatch(error) from None
+
+
+CALLS: dict[str, type[DurableCall]] = {
+    "checkpoint": ValueCall,
+    "sleep": SleepCall,
+    "receive": ReceiveCall,
+    "call": ChildCall,
+}
+"""The class of call that each method of `ExecutionContext` makes."""
+
+
+def _shared(streams: StreamNames) -> dict[str, str]:
+    if isinstance(streams, str):
+        raise TypeError(
+            f"streams is a list of names, such as [{clip(repr(streams), 80)}], or a dict"
+        )
+    names = dict(streams) if isinstance(streams, Mapping) else {name: name for name in streams}
+    for name in (*names, *names.values()):
+        check_stream_name(name)
+    if len(set(names.values())) < len(names):
+        raise ValueError("streams: give each of the child's streams a name of its own")
+    return names
+
+
+def check_stream_name(name: object) -> None:
+    """Raise ValueError unless a stream can have this name."""
+    if not (isinstance(name, str) and _is_stream_name(name)):
+        raise ValueError(
+            "the name of a stream has 1 to 100 letters, digits and characters of '_.:-', and "
+            f"starts with a letter or digit; got {clip(repr(name), 80)}"
+        )
+
+
+def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> ValueType:
+    try:
+        return build(source)
+    except NameError as error:
+        raise CheckpointTypeError(
+            f"{what}: cannot resolve {error.name!r} in its type; define or import it at module "
+            "level, outside of `if TYPE_CHECKING`"
+        ) from None
+    except TypeError as error:
+        raise CheckpointTypeError(
+            f"{what} has a type that cannot be stored ({error}); {REMEDY}"
+        ) from None
+
+
+def _end_of(duration: Duration | datetime, field: str, what: str) -> Fields:
+    if isinstance(duration, datetime):
+        instant(duration, what)  # refuses a naive one
+        return {"until_ms": max(duration_ms(duration - _EPOCH, what), 0)}
+    delay_ms = _delay_ms(duration, what)
+    warn_if_meant_as_seconds(duration, what)
+    return {field: delay_ms}
+
+
+def _delay_ms(duration: Duration, field: str) -> int:
+    """A negative duration, such as the time until a deadline that has passed, is over at once."""
+    if (delay_ms := duration_ms(duration, field)) > MAX_DELAY_MS:
+        raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
+    if isinstance(duration, float) and 0 < duration < _PROBABLY_SECONDS:
+        message = f"{field}: a number means milliseconds; for seconds, pass a timedelta"
+        warnings.warn(message, RuntimeWarning, stacklevel=caller_level())
+    return max(delay_ms, 0)
+
+
+@functools.cache
+def _threads(_pid: int) -> ThreadPoolExecutor:
+    """The loop's own executor has too few threads, and resolves the worker's host names."""
+    return ThreadPoolExecutor(_MAX_THREADS, "timeball-checkpoint")
+
+
+def _in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:
+    """`outcome` gets the function's value or error even if the awaitable is cancelled."""
+
+    def guarded() -> Any:
+        try:
+            return call()
+        except StopIteration as error:  # a future cannot carry it, and would never end
+            raise RuntimeError("the function raised StopIteration") from error
+
+    def run() -> Any:
+        if not outcome.set_running_or_notify_cancel():
+            return None
+        try:
+            outcome.set_result(value := guarded())
+        except BaseException as error:
+            outcome.set_exception(error)
+            raise
+        return value
+
+    if (
+        django_project.is_ready()
+    ):  # the task's own thread, whose connections are closed when it ends
+        from asgiref.sync import sync_to_async
+
+        return sync_to_async(run)()
+    in_context = functools.partial(copy_context().run, run)
+    return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)
+
+
+def _wait_blocking(awaitable: Awaitable[Any]) -> Any:
+    values = []
+
+    async def wait(_: object) -> None:
+        values.append(await awaitable)
+
+    call_blocking(wait, None)
+    return values[0]
+
+
+class Awaited(Coroutine[Any, Any, Any]):
+    """The coroutine of an async call. It runs the one that `start` returns.
+
+    If it is deleted without a start, it was never awaited, and calls `dropped`.
+    """
+
+    def __init__(
+        self,
+        start: Callable[[], Coroutine[Any, Any, Any]],
+        dropped: Callable[[], None],
+        call: DurableCall | None = None,
+    ) -> None:
+        self._call = call
+        self._start = start
+        self._dropped = dropped
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+
+    def take_wait(self) -> DurableCall | None:
+        """Return the call for `first` to make; None unless it is a wait that has not started."""
+        call, self._call = self._call, None
+        if call is None or call.kind == "value" or self._coroutine is not None:
+            return None
+        self._start, self._dropped = _taken, lambda: None
+        return call
+
+    def _started(self) -> Coroutine[Any, Any, Any]:
+        if self._coroutine is None:
+            self._coroutine = self._start()
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._started().__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._started().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._started().throw(*error)
+
+    def close(self) -> None:
+        self._started().close()
+
+    def __del__(self) -> None:
+        if self._coroutine is None:
+            self._dropped()
+
+
+def _taken() -> NoReturn:
+    raise RuntimeError("this durable call was passed to `first`, so it cannot be awaited again")

@@ -1,0 +1,126 @@
+"""The types of checkpoints, and the encoding of their values by the rule for arguments."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from types import FunctionType
+from typing import Any, Literal, get_args, get_origin
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from timeball.client.definitions.sensitive import arguments_in, masked_payload
+from timeball.client.durable.record.handles import HANDLES
+from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.context import ExecutionContext, masker_of
+from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
+from timeball.client.tasks.definition import Task
+from timeball.client.values.annotations import resolve, signature_of
+from timeball.client.values.plain import to_builtins
+from timeball.client.values.rewriting import Altered
+from timeball.client.values.simple import is_storable
+from timeball.client.values.value_types import ValueType, compare_result, decode_result
+from timeball.client.values.value_types import value_type as value_type
+
+RAISED_KEY = "$raised"
+"""Marks the value of a checkpoint that holds an error; see `raised`."""
+HANDLES_KEY = "$handles"
+"""Marks a value that holds the handles of jobs or workflows; see `handles`."""
+
+_returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
+log = logging.getLogger("timeball.worker")
+
+_warned: set[tuple[str, str]] = set()
+"""Each task is named once for each kind of call."""
+
+_SENSITIVE_MESSAGES = {
+    "value": ("the value of checkpoint {!r}", "leave it out of what the function returns"),
+    "call": ("the child of call {!r}", "list that argument in the child's `sensitive`"),
+    "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
+}
+
+
+def return_type(function: Any) -> ValueType:
+    """Return the type of what a callable gives once it is awaited. Raises like `value_type`."""
+    if type(function) is FunctionType and (known := _returned.get(function)) is not None:
+        return known
+    while isinstance(function, functools.partial | Task):
+        function = function.function if isinstance(function, Task) else function.func
+    if isinstance(function, type):
+        return value_type(function)
+    if not inspect.isroutine(function) and not hasattr(function, "__wrapped__"):
+        function = type(function).__call__
+    function = getattr(function, "__func__", function)
+    if not inspect.isfunction(function):
+        return value_type(_return_annotation(function))
+    if (kind := _returned.get(function)) is None:
+        kind = _returned[function] = value_type(_return_annotation(function))
+    return kind
+
+
+def _return_annotation(function: Callable[..., Any]) -> Any:
+    annotation = inspect.Signature.empty
+    with suppress(ValueError):  # some built-in functions have no signature
+        annotation = signature_of(function).return_annotation
+    kind = resolve(function, annotation)
+    kind = get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+    has_handles = any((get_origin(each) or each) in HANDLES for each in (kind, *get_args(kind)))
+    return Any if has_handles else kind
+
+
+def encode_value(kind: ValueType, value: Any) -> Any:
+    """Return a value as it is stored. Raises ValueError if `kind` would not restore it."""
+    if type(value) in kind.simple_types and is_storable(value):
+        return value
+    try:
+        plain = kind.encode(value, "value")
+    except Altered as altered:
+        raise ValueError(f"{altered.within('value').field}: {altered.detail}") from None
+    except InvalidRequest as error:
+        raise ValueError(error.detail) from None
+    types = compare_result(value, plain, kind)
+    if types.altered:
+        raise ValueError("value" + types.altered.removeprefix("result"))
+    is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)
+    if types == ResultTypes() and split_result(plain)[1] is None and not is_marked:
+        return plain
+    return {TYPES_KEY: to_builtins(types), "value": plain}
+
+
+def is_raised(stored: Any) -> bool:
+    """Return whether a stored value is an error."""
+    return isinstance(stored, dict) and RAISED_KEY in stored
+
+
+def decode_value(kind: ValueType, stored: Any) -> Any:
+    """Reverse `encode_value`. Raises ValueError."""
+    if type(stored) in kind.simple_types:
+        return stored
+    return decode_result(kind, *split_result(stored))
+
+
+def warn_if_sensitive(
+    context: ExecutionContext, kind: Literal["value", "call", "restart"], name: str, stored: Any
+) -> None:
+    """Warn if an encoded value, or for "call" the encoded job, repeats a sensitive argument.
+
+    A replay needs the value itself, so it cannot be masked as an error message is.
+    """
+    masker, key = masker_of(context), (context.delivery.task, kind)
+    if masker is None or key in _warned:
+        return
+    if kind == "call":
+        stored = arguments_in(masked_payload(msgspec.msgpack.decode(stored).get("payload")))
+    if repr(masker.mask_data(stored)) != repr(stored):
+        _warned.add(key)
+        what, remedy = _SENSITIVE_MESSAGES[kind]
+        log.warning(
+            "execution %s: %s repeats a sensitive argument, and is shown without a mask; %s",
+            context.execution_id,
+            what.format(masker.mask(name)),
+            remedy,
+        )

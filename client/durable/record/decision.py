@@ -1,0 +1,133 @@
+"""How a durable run must end, whatever its handler does next.
+
+A suspension, or an error that makes a replay unsafe, is recorded here before it is raised. Later
+calls raise it again and the worker reports it, so a handler that catches it cannot change it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Any, NoReturn
+
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.observed.branches import current_branch
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import Snooze, Suspended
+from timeball.client.handlers.enqueue_log import ENQUEUED
+from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
+
+log = logging.getLogger("timeball.worker")
+
+_MAX_CAUGHT = 100
+
+
+class Decision:
+    """The suspension or the error of one lease. The first one wins."""
+
+    def __init__(self, context: ExecutionContext) -> None:
+        self.error: Exception | None = None
+        self.has_ended = False
+        """Whether the handler has returned or raised."""
+        self.on_change: Callable[[], None] = lambda: None
+        self.stored: Collection[str] = ()
+        """The names of the checkpoints."""
+        self.has_written = False
+        """Whether the task has added to a stream outside its checkpoints."""
+        self._context = context
+        self._suspension: Suspension | None = None
+        self._snoozes: list[Snooze] = []
+        self._caught: Counter[object] = Counter()
+        self._lock = threading.Lock()
+
+    @property
+    def suspension(self) -> Suspension | None:
+        """The report to send instead of the handler's outcome, if the run suspends."""
+        for snooze in self._snoozes:
+            if snooze.__traceback__ is not None and not (self._suspension or self.error):
+                self._suspension = self._snoozing(snooze)
+        return self._suspension
+
+    @property
+    def is_made(self) -> bool:
+        """Whether there is a suspension or an error."""
+        return self.error is not None or self.suspension is not None
+
+    def report(self, **fields: Any) -> Suspension:
+        """Return a suspension of this lease."""
+        return Suspension(self._context.execution_id, self._context.token, **fields)
+
+    def _snoozing(self, snooze: Snooze) -> Suspension:
+        """The next run starts from the top, so it enqueues and writes again."""
+        drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
+        drop += [STREAMS_CHECKPOINT] if self.has_written else []
+        return self.report(delay_ms=snooze.delay_ms, drop=drop or None)
+
+    def expect(self, snooze: Snooze) -> None:
+        """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
+        self._snoozes.append(snooze)
+
+    def suspend(self, suspension: Suspension, instead_of: Suspension | None = None) -> None:
+        """Decide to suspend, unless anything but `instead_of` is decided."""
+        with self._lock:
+            if self.suspension is instead_of and self.error is None:
+                self._suspension = suspension
+        self.on_change()
+
+    def withdraw(self) -> None:
+        """Take back the suspension, because something that must precede it is not stored."""
+        self._suspension, self._snoozes = None, []
+
+    def end(self) -> None:
+        """Record that the handler has ended."""
+        self.has_ended = True
+        self.on_change()
+
+    def record(self, error: Exception) -> None:
+        """Decide to fail, unless something else is decided."""
+        if not self.is_made:
+            self.error = error
+            self.on_change()
+
+    def fail(self, error: Exception | str) -> NoReturn:
+        """Record an error, and raise what is decided. A text is a `CheckpointError`."""
+        error = CheckpointError(error) if isinstance(error, str) else error
+        self.record(error)
+        self.raise_if_made()
+        raise error
+
+    def raise_if_made(self) -> None:
+        """Raise the error, or `Suspended`."""
+        if self.error is not None:
+            raise self.error
+        if self.suspension is not None:
+            raise Suspended("the execution suspends")
+
+    def raise_if_stopped(self, blocking: bool) -> None:
+        """Raise if a durable call must not go on."""
+        if self._context.may_finish and not (self.has_ended or self.is_made):
+            self.suspend(self.report(delay_ms=0))  # the clean-up follows, whatever the handler does
+        if not blocking and (self.has_ended or self.suspension is not None):
+            raise asyncio.CancelledError("the execution suspends, or its handler has ended")
+        self.raise_if_made()
+        self._context.raise_if_cancelled()
+        if self.has_ended:
+            raise CheckpointError("a durable call was made after its handler had ended")
+
+    async def slow_down(self, blocking: bool) -> None:
+        """Keep a loop that catches everything from blocking the worker."""
+        branch = current_branch(blocking)
+        self._caught[branch] += 1
+        if self._caught[branch] <= _MAX_CAUGHT:
+            return
+        if self._caught[branch] == _MAX_CAUGHT + 1:
+            log.error(
+                "execution %s keeps making durable calls although each raises %r; do not catch it",
+                self._context.execution_id,
+                self.error or "its suspension",
+            )
+        time.sleep(0.01) if blocking else await asyncio.sleep(0.01)  # noqa: ASYNC251

@@ -1,0 +1,234 @@
+"""Numbers the repeats of a checkpoint's name, and notices when a replay's calls do not match them.
+
+A name that repeats is numbered by position. If the items shift, after data or code has changed,
+each call would get the value of another, which is an error. A name that is used once says which
+step it is, so its value stands.
+
+    $repeats-…   this name repeats; written before its second function runs
+    $tried-…     this call has used its idempotency key and has raised; it has the call's hash
+    $exact-…     by name, the hashes of the dates, floats and the like that a call's hash leaves out
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.durable.observed.branches import is_ordered
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.exits import TICKS
+from timeball.client.messages import (
+    MAX_CHECKPOINT_NAME,
+    MAX_CHECKPOINTS,
+    Checkpoint,
+    clip,
+    digest_of,
+)
+
+MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
+_NUMBERED = re.compile(r"#\d+\Z")
+_MAX_NAMED = 5
+_EXACT, TRIED = "$exact-", "$tried-"
+_PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
+_OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
+
+
+def checked_name(name: object) -> str:
+    """Return a name as a plain string. Raises TypeError or ValueError."""
+    if not isinstance(name, str):
+        raise TypeError(
+            f"the first argument of a durable call is its name, got {clip(repr(name), 80)}"
+        )
+    name = str.encode(name, errors="backslashreplace").decode()  # a lone surrogate cannot be sent
+    if not 0 < len(name) <= MAX_NAME or name[0] == "$":
+        raise ValueError(
+            f"a name has 1 to {MAX_NAME} characters and does not start with '$', got"
+            f" {clip(repr(name), 80)}"
+        )
+    return name
+
+
+@dataclass(slots=True)
+class _Use:
+    branch: object
+    count: int = 0
+    tick: int = 0
+    unfinished: DurableCall | None = None
+    """The latest call of this name that ended without an outcome."""
+
+
+class Names:
+    """The names that one call of a handler has used."""
+
+    def __init__(self) -> None:
+        self._uses: dict[str, _Use] = {}
+
+    def number(
+        self, call: DurableCall, branch: object, has_stored_end: Callable[[str], bool]
+    ) -> str:
+        """Return "poll", "poll#2" and so on. `branch` is the caller's asyncio task or thread."""
+        name = call.scoped_name
+        if (use := self._uses.get(name)) is None:
+            use = self._uses[name] = _Use(branch)
+        elif not is_ordered(use.branch, use.tick, branch):
+            raise CheckpointError(
+                f"the name {name!r} is used in concurrent branches, whose values a replay could "
+                f'swap; give each branch its own names, such as f"{name} {{item}}", '
+                "or its own `with run.scope(…):`"
+            )
+        elif use.unfinished is not None and call.may_repeat(use.unfinished):
+            if not has_stored_end(use.unfinished.name):
+                raise _repeated(use.unfinished)
+            call.repeats, use.unfinished = use.unfinished.repeats or use.unfinished.name, None
+        use.branch, use.tick = branch, next(TICKS)
+        use.count += 1
+        # A name that looks numbered always gets a number, so that it cannot equal another's repeat.
+        return name if use.count == 1 and not _NUMBERED.search(name) else f"{name}#{use.count}"
+
+    def note_unfinished(self, call: DurableCall) -> None:
+        """Record that a call has raised, or was cancelled, before it had an outcome."""
+        if (use := self._uses.get(call.scoped_name)) is not None:
+            use.unfinished = call
+
+
+def _repeated(call: DurableCall) -> Exception:
+    return CheckpointMismatch(
+        f"checkpoint {call.name!r} has raised, and is called again with the same arguments. "
+        "Put a durable sleep between the calls, catch the error inside the function, or let it "
+        "fail the attempt, which is then retried"
+    )
+
+
+def _repeats_marker(name: str) -> str:
+    return f"$repeats-{digest_of(name)}"
+
+
+def tried_marker(name: str) -> str:
+    """Return the name of the fact that a call without an outcome has used its key."""
+    return TRIED + digest_of(name)
+
+
+class Changes:
+    """Compares one call of a handler with the checkpoints that it began with."""
+
+    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+        self._context = context
+        self._table = table
+        self._first_hashes: dict[str, int] = {}
+        self._has_tried = any(name.startswith(TRIED) for name in table.stored)
+        self._unreached = {name: None for name in table.stored if not name.startswith("$")}
+        self._different: dict[str, DurableCall] = {}
+        """By given name, the first uses that got a value although their hash differs."""
+        facts = [each.value for name, each in table.stored.items() if name.startswith(_EXACT)]
+        self._exact: dict[str, int] = {name: fact[name] for fact in facts for name in fact}
+        self._unstored_exact: dict[str, int] = {}
+        self._inexact: dict[str, DurableCall] = {}
+        """By scoped name, a call that got a value although its exact hash differs."""
+        self._told_apart: set[str] = set()
+        """The names whose repeats differ in their hashes, so that the exact ones do not matter."""
+
+    def note_call(self, call: DurableCall) -> None:
+        """Record that the task makes a call. Raises `CheckpointMismatch`."""
+        self._unreached.pop(call.name, None)
+        if self._different and (first := self._different.get(call.scoped_name)) is not None:
+            raise _shifted(first)
+        if not call.call_hash:
+            return
+        table = self._table.stored
+        self._note_exact(call)
+        if _differs(call, table.get(call.name)):
+            self._refuse_if_repeated(call)
+            self._different[call.scoped_name] = call
+            self._warn(call, "was stored for", "the stored outcome is used")
+        elif call.kind == "value":
+            self._note_repeat(call)
+            is_retry = self._has_tried and call.name not in table
+            if is_retry and _differs(call, table.get(tried_marker(call.name))):
+                self._refuse_if_repeated(call)
+                self._warn(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _note_exact(self, call: DurableCall) -> None:
+        """Such a difference is no error, because correct code may pass the current time."""
+        given = call.scoped_name
+        if self._first_hashes.setdefault(given, call.call_hash) != call.call_hash:
+            self._told_apart.add(given)
+        if given in self._told_apart or not (exact := call.exact_hash()):
+            return
+        known, table = self._exact.get(call.name), self._table.stored
+        is_used = call.name in table or (self._has_tried and tried_marker(call.name) in table)
+        if is_used and known not in (None, exact):
+            self._inexact.setdefault(given, call)
+        if call.name not in table and known != exact:
+            self._exact[call.name] = self._unstored_exact[call.name] = exact
+            # Each fact costs a write, so those of a long loop share one.
+            if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
+                self.queue_facts()
+
+    def queue_facts(self) -> None:
+        """Queue the exact hashes that are not stored."""
+        hashes, self._unstored_exact = self._unstored_exact, {}
+        if hashes:
+            name = f"{_EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
+            self._table.add_value_fact(name, hashes)
+
+    def _note_repeat(self, call: DurableCall) -> None:
+        """A replay may have lost the first item, whose name would then look as if used once."""
+        given = call.scoped_name
+        is_other = self._first_hashes.setdefault(given, call.call_hash) != call.call_hash
+        if is_other and call.name == f"{given}#2" and call.name not in self._table.stored:
+            self._table.add_value_fact(_repeats_marker(given), given)
+
+    def _refuse_if_repeated(self, call: DurableCall) -> None:
+        given, table = call.scoped_name, self._table.stored
+        if call.name != given or f"{given}#2" in table or _repeats_marker(given) in table:
+            raise _shifted(call)
+
+    def _warn(self, call: DurableCall, what: str, consequence: str) -> None:
+        self._context.warn(
+            f"checkpoint {call.name!r} {what} another function or other arguments, and "
+            f"{consequence}. If this is another step, or another item of a loop, give it another "
+            f"name. {_OPT_OUT}"
+        )
+
+    def warn_of_unreached(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        if names := [name for name in self._unreached if name in self._table.stored]:
+            more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+            self._context.warn(
+                f"the task has passed over the stored checkpoint "
+                f"{', '.join(map(repr, names[:_MAX_NAMED]))}{more}. If a deploy has renamed a "
+                "call, it runs again under its new name; keep names while executions are in "
+                "flight. If a loop has lost an item, get its items from a checkpoint"
+            )
+        for given, call in list(self._inexact.items()):
+            if given not in self._told_apart and given not in self._different:
+                self._context.warn(
+                    f"checkpoint {call.name!r} was made with another date, time, float or object "
+                    "than in an earlier run, and counts as the same call. If it is another one, "
+                    f"put that value in its name. {_OPT_OUT}"
+                )
+        enqueues = self._context.started_work
+        if enqueues is not None and enqueues.count and enqueues.has_unmatched:
+            self._context.warn(
+                "a replay has enqueued other jobs than an earlier run, or made other changes such "
+                "as messages, so some may be repeats. If their arguments change between runs, "
+                "make those calls in a checkpoint"
+            )
+
+
+def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
+    if stored is None or stored.kind != call.kind:
+        return False
+    return stored.call_hash not in (0, call.call_hash)
+
+
+def _shifted(call: DurableCall) -> CheckpointMismatch:
+    return CheckpointMismatch(
+        f"checkpoint {call.name!r} was stored for another function or other arguments, and its "
+        "name repeats, so the items have changed. Put the item in the name, as in "
+        f'f"{call.given_name} {{item}}", or get the items from a checkpoint. {_OPT_OUT}'
+    )

@@ -1,0 +1,273 @@
+"""A lease's copy of its execution's checkpoints, and the writes that add to it.
+
+A *fact* is what a replay must know beyond the outcomes of calls. It is a checkpoint whose name
+starts with "$". It is queued when it happens, and written before the next durable call or
+suspension. A run that ends first does not need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.durable.record.calls import DurableCall, Fields
+from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.streams import StreamWriter
+from timeball.client.durable.record.writers import Writer
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    LeaseLost,
+    Overloaded,
+    QueueDraining,
+    from_problem,
+)
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import Snooze
+from timeball.client.handlers.enqueue_log import ENQUEUED, MAX_ENQUEUES
+from timeball.client.handlers.outcomes import RENEWED_NOTE
+from timeball.client.messages import (
+    CONTINUED_CHECKPOINT,
+    MAX_LOADED_BYTES,
+    STREAMS_CHECKPOINT,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointWrite,
+)
+
+log = logging.getLogger("timeball.worker")
+
+ORDER = "$order"
+"""Starts the names of the facts of `order`."""
+PATCH = "$patch-"
+"""Starts the names of the facts of `patches`."""
+_MAX_UNSTORED = 256
+
+
+class CheckpointTable:
+    """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
+
+    def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:
+        delivered = context.delivery.durable
+        self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
+        self._generation = delivered.generation if delivered else 0
+        self.is_short = False
+        """Whether the cluster has asked the run to suspend before it computes a further value."""
+        self.is_refused = False
+        """Whether the cluster has had no room for a write."""
+        self.unordered: set[str] = set()
+        """The values that may precede, in the cluster's table, others that have returned first."""
+        self.streams = StreamWriter(writer, context, decision)
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+        self._due: dict[str, tuple[DurableCall, Fields]] = {}
+        """The facts that are not stored yet."""
+        self._numbers = count(1)
+        self._storing: dict[object, asyncio.Event] = {}
+        """By event loop, the end of the call that is writing the facts."""
+
+    def key_of(self, name: str) -> str:
+        """Return the idempotency key of a checkpoint."""
+        prefix = f"{self._context.idempotency_key}/{self._generation}"
+        if not self._generation and (origin := self.stored.get(CONTINUED_CHECKPOINT)):
+            prefix = origin.value.get("keys", prefix)  # the original's last step may have run
+        return str(uuid.uuid5(uuid.NAMESPACE_URL, f"{prefix}/{name}"))
+
+    def take_unstored(self, call: DurableCall) -> Fields | None:
+        """Return the value that an earlier run in this process computed but could not store."""
+        unstored = self._writer.unstored
+        encoded = unstored.pop(self._key_of_value(call), None) if unstored else None
+        return msgspec.msgpack.decode(encoded) if encoded else None
+
+    def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
+        """Keep a function's value for `take_unstored`, unless its items may be gone by then."""
+        if self.streams.has_items(call.name):
+            return
+        if (unstored := self._writer.unstored) is not None:
+            unstored[self._key_of_value(call)] = msgspec.msgpack.encode(fields)
+            while len(unstored) > _MAX_UNSTORED or (
+                sum(map(len, list(unstored.values()))) > MAX_LOADED_BYTES
+            ):
+                unstored.popitem(last=False)
+
+    def _key_of_value(self, call: DurableCall) -> str:
+        return f"{self.key_of(call.name)}/{call.call_hash}"
+
+    def is_settled(self, name: str) -> bool:
+        """Whether a checkpoint exists and is not pending."""
+        return (stored := self.stored.get(name)) is not None and stored.status != "pending"
+
+    def waits_for_different_keys(self, names: Sequence[str]) -> bool:
+        """Whether these checkpoints include pending acquisitions whose limits or keys differ."""
+        pending = (x for x in map(self.stored.get, names) if x and x.status == "pending")
+        wanted = (x.acquisition.limits for x in pending if x.acquisition is not None)
+        return len({frozenset((use.name, use.key) for use in uses) for uses in wanted}) > 1
+
+    async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
+        """Return the stored checkpoint; None if there is no room for it yet."""
+        context = self._context
+        context.raise_if_lost()
+        self.streams.discard_failed()
+        await self.streams.flush(blocking)
+        head = context.execution_id, context.token, call.name, call.kind
+        item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
+        try:
+            result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
+        except LeaseLost as error:
+            context.lose(error)
+            raise
+        except (InvalidRequest, Conflict) as error:
+            return await self._refused(call, fields, blocking, error)
+        if result.cancel_requested and not context.is_interrupted:  # a process learns it later
+            context.cancel(result.cleans_up)
+        if (stored := result.checkpoint) is not None:
+            if result.verdict == "accepted" and call.kind == "value":
+                stored = replace(stored, value=item.value)
+            if result.renewed:
+                context.notes[RENEWED_NOTE] = True
+            for name in item.drop or ():
+                self.stored.pop(name, None)
+            self.stored[call.name] = stored
+            if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
+                self.unordered.add(call.name)
+            if result.verdict == "accepted":
+                self.streams.keep()
+                self.is_short = result.suspend and not result.paused  # a pause may end at any time
+            return stored
+        if result.problem is None or result.verdict != "refused":
+            context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")
+            assert context.error is not None
+            raise context.error
+        refusal = from_problem(result.problem)
+        if not isinstance(refusal, Overloaded | QueueDraining):
+            return await self._refused(call, fields, blocking, refusal)
+        what = "create its child" if "job" in fields else f"store checkpoint {call.name!r}"
+        self.note_refusal(what, refusal)
+        return None
+
+    def note_refusal(self, what: str, refusal: Exception) -> None:
+        """Record that the cluster has had no room for something."""
+        log.warning("execution %s waits to %s: %s", self._context.execution_id, what, refusal)
+        self.is_refused = True
+
+    async def _refused(
+        self, call: DurableCall, fields: Fields, blocking: bool, why: Exception
+    ) -> Checkpoint | None:
+        """A cluster below feature level 10 cannot drop, which a fact of the order does without."""
+        if not (call.name.startswith(ORDER) and fields.get("drop")):
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {why}")
+        return await self.write(call, {**fields, "drop": None}, blocking)
+
+    async def write_value(
+        self, name: str, value: object, blocking: bool, call_hash: int = 0
+    ) -> Checkpoint | None:
+        """Like `write`, for a value that no function has returned."""
+        return await self.write(_own_call(name, "value", call_hash), {"value": value}, blocking)
+
+    # --- facts -------------------------------------------------------------------------------
+
+    def add_fact(
+        self, name: str, kind: CheckpointKind, call_hash: int = 0, **fields: object
+    ) -> None:
+        """Queue a checkpoint, unless it exists."""
+        if name not in self.stored:
+            self._due.setdefault(name, (_own_call(name, kind, call_hash), fields))
+
+    def add_value_fact(self, name: str, value: object, drop: Sequence[str] = ()) -> None:
+        """Queue a value, whose write removes the checkpoints in `drop`."""
+        self.add_fact(name, "value", value=value, drop=list(drop) or None)
+
+    def queue_write(self, call: DurableCall, fields: Fields) -> None:
+        """Queue a change of a stored checkpoint, to be written like a fact."""
+        self._due[call.name] = call, fields
+
+    def unqueue(self, name: str) -> None:
+        """Take back a fact, unless it is stored."""
+        self._due.pop(name, None)
+
+    def has_queued(self, prefix: str) -> bool:
+        """Whether a fact whose name starts like this is queued."""
+        return any(name.startswith(prefix) for name in list(self._due))
+
+    def collect_facts(self) -> bool:
+        """Queue the changes that the handler has made. Return whether anything is queued."""
+        enqueues = self._context.started_work
+        if enqueues is None:
+            return bool(self._due)
+        for value in enqueues.take_unstored():
+            self.add_value_fact(f"{ENQUEUED}{self._context.token}-{next(self._numbers)}", value)
+        if enqueues.is_incomplete:
+            self._context.warn(
+                f"the task has enqueued over {MAX_ENQUEUES:,} jobs, messages and other changes, or "
+                "16 MiB, outside a checkpoint, and a replay makes the rest again; move that into a "
+                "checkpoint's function"
+            )
+        if enqueues.has_transactional:
+            self._context.warn(
+                "the task has enqueued in a database transaction, outside a checkpoint, so each "
+                "replay does it again; move the whole transaction into a checkpoint's function"
+            )
+        if enqueues.has_unlogged_thread:
+            self._context.warn(
+                "a thread that the task has started has enqueued a job or made another change, so "
+                "each replay does it again; start the thread in a checkpoint's function, or use "
+                "asyncio.to_thread or a ThreadPoolExecutor"
+            )
+        return bool(self._due)
+
+    async def store_changes(self, outcome: object, blocking: bool) -> None:
+        """Before a retry or a clean-up, store the changes made after the last durable call."""
+        enqueues = self._context.started_work
+        is_durable = any(not name.startswith(STREAMS_CHECKPOINT) for name in list(self.stored))
+        if not (is_durable and enqueues and enqueues.unstored) or isinstance(outcome, Snooze):
+            return
+        has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
+        if not (has_failed or self._context.may_finish):
+            return
+        for name in list(self._due):
+            if not name.startswith(PATCH):  # the other facts matter only to a run that goes on
+                self.unqueue(name)
+        with suppress(Exception):  # the task's own error matters more
+            self.collect_facts()
+            await self.store_facts(blocking)
+
+    async def store_facts(self, blocking: bool) -> bool:
+        """Write all that is queued, in order. Return False if the cluster has no room."""
+        names, loop = list(self._due), None if blocking else asyncio.get_running_loop()
+        # Not a lock: those that wait go on together, so that their writes share a batch.
+        while (is_due := any(name in self._due for name in names)) and loop in self._storing:
+            await self._storing[loop].wait()
+        if not is_due:
+            return True
+        if loop is not None:
+            self._storing[loop] = asyncio.Event()
+        try:
+            for name, (fact, fields) in list(self._due.items()):
+                if await self.write(fact, fields, blocking) is None:
+                    return False
+                self._due.pop(name, None)
+        finally:
+            if (stored := self._storing.pop(loop, None)) is not None:
+                stored.set()
+        return True
+
+
+def copied(stored: Checkpoint) -> Checkpoint:
+    """Copy a checkpoint: the handler may change its value, and middleware may call it again."""
+    if not isinstance(stored.value, dict | list):
+        return stored
+    return replace(stored, value=msgspec.msgpack.decode(msgspec.msgpack.encode(stored.value)))
+
+
+def _own_call(name: str, kind: CheckpointKind, call_hash: int) -> DurableCall:
+    call = DurableCall(name)
+    call.name, call.kind, call.call_hash = name, kind, call_hash
+    return call

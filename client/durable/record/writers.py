@@ -1,0 +1,108 @@
+"""How a durable run writes its checkpoints, from a worker's process or from a handler's own."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from timeball.client.api.proxy import Handover, ProxyTarget, Request
+from timeball.client.durable.observed.branches import WRITING
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import CheckpointResult, CheckpointWrite
+from timeball.client.transport.scopes import PerProcess
+
+_UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
+_sender = PerProcess(partial(ThreadPoolExecutor, 1, "timeball-stream"))
+"""Its thread starts with the first item, and serves all later handlers of the process."""
+
+
+class Writer(NamedTuple):
+    """Writes one checkpoint, from an event loop or blocking."""
+
+    awaited: Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
+    blocking: Callable[[CheckpointWrite], CheckpointResult]
+    may_block_loop: bool = False
+    """For a plain task that an async test runs in its own thread."""
+    may_stay: Callable[[ExecutionContext], bool] = lambda _: False
+    """Whether an execution may keep its slot during a short sleep."""
+    handover_of: Callable[[int], Handover] = lambda _: ""
+    """Takes the token of a lease."""
+    clock: Callable[[], float] = time.monotonic
+    unstored: OrderedDict[str, Any] | None = None
+    """The values for which the cluster had no room, by checkpoint key, until their runs resume."""
+    background: Callable[[CheckpointWrite], Future[CheckpointResult]] | None = None
+    """Writes without blocking its caller, in any thread. A test's inline worker has none."""
+    is_in_order: Callable[[], bool] = lambda: False
+    """Whether writes return to the caller's event loop in the order in which they are stored."""
+    can_watch: bool = False
+    """Whether it takes writes with `watch`. A test's inline worker has no slots to free."""
+    task_of: Callable[[ExecutionContext], asyncio.Task[Any] | None] = lambda _: None
+    """Returns the task in which the worker runs an async handler."""
+
+    def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
+        """Begin a write. The future gets any error."""
+        future: Future[CheckpointResult] = Future()
+        try:
+            if self.background is not None:
+                return self.background(item)
+            future.set_result(self.blocking(item))
+        except (TimeballError, RuntimeError) as error:
+            future.set_exception(error)
+        return future
+
+
+def writer_of(target: ProxyTarget) -> Writer:
+    """Return the writer for handlers in a worker's own process."""
+
+    def start(item: CheckpointWrite) -> Future[CheckpointResult]:
+        return target.start(Request("checkpoint", "", (item,)))
+
+    async def write(item: CheckpointWrite) -> CheckpointResult:
+        if asyncio.get_running_loop() is target.loop and target.write_checkpoint is not None:
+            written = target.write_checkpoint(item)
+        else:  # a plain handler runs a loop of its own
+            written = asyncio.wrap_future(start(item))
+        outer = WRITING.set(True)
+        try:
+            result: CheckpointResult = await written
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                WRITING.reset(outer)
+        return result
+
+    blocking = partial(_write_through, target.perform)
+    return Writer(
+        write,
+        blocking,
+        handover_of=target.handover_of,
+        unstored=OrderedDict(),
+        background=start,
+        can_watch=True,
+    )
+
+
+def writer_over(perform: Callable[[Request], Any]) -> Writer:
+    """Return the writer for a handler in a process, which uses the pipe to its worker."""
+    write = partial(_write_through, perform)
+    awaited = partial(asyncio.to_thread, write)
+    background = partial(_sender.get().submit, write)
+    return Writer(
+        awaited,
+        write,
+        handover_of=lambda token: perform(Request("handover", "", (token,))),
+        unstored=_UNSTORED_IN_PROCESS,
+        background=background,
+        can_watch=True,
+    )
+
+
+def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:
+    result: CheckpointResult = perform(Request("checkpoint", "", (item,)))
+    return result

@@ -1,0 +1,555 @@
+"""Stores what has interrupted durable calls, so that a replay takes the path of the first run.
+
+    $cancelled-…   these calls were cancelled: in a replay they wait until they are cancelled again
+    $deadline-…    the end of a timer that encloses a wait: the execution resumes by then
+    $expired-…     a timer has fired while these calls were unfinished: in a replay they wait for it
+
+A replay sets its timers again, and they would start over. So each timer that encloses a durable
+call is named after that call, and is fired early if the stored one of that name is over. The
+library that set it then cancels the call as it did the first time; nothing here knows how.
+That name is a guess, which a deploy can change, so a limit that starts over causes a warning. The
+timer of a `run.timeout` is *declared*: it brings its own name (see `time_limits`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from itertools import takewhile
+from typing import NamedTuple, NoReturn
+
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.observed import branches
+from timeball.client.durable.observed.branches import Task, Timer
+from timeball.client.durable.observed.introspection import is_in_finally
+from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
+from timeball.client.durable.record.raised import how_to_run_again
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import CRASH_NOTE, Suspended
+from timeball.client.handlers.exits import TICKS
+from timeball.client.messages import (
+    CLEANUP_CHECKPOINT,
+    DEADLINE_PREFIX,
+    ENDED_PREFIX,
+    INTERRUPTED,
+    MAX_DELAY_MS,
+    Checkpoint,
+    digest_of,
+)
+
+CANCELLED, DEADLINE, EXPIRED = "$cancelled-", DEADLINE_PREFIX, "$expired-"
+_INTERRUPTED = "$interrupted"
+_NAMES_PER_VALUE = 50
+_REPLAY_S = 5.0
+_CHECK_S = 0.1
+_LOST_S = 60.0
+"""How long a call waits for a timer that is to cancel it, in a run that may be working."""
+_SETTLE_S, _CATCH_UP_S = 1.0, 30.0
+"""How long after its latest call a clean-up's replay is cancelled although it may be working:
+once it has made the stored calls, and before that."""
+WHY = "the job was cancelled"
+_USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
+
+
+class _Cancellation(NamedTuple):
+    call: DurableCall
+    task: object
+    tick: int
+
+
+class Interruptions:
+    """The cancellations and timers of one lease. Only async calls have any."""
+
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._clock = clock
+        self.unfinished: dict[str, Task] = {}
+        """The async calls that have no outcome yet, by name."""
+        self.on_expiry: Callable[[str, bool], None] = lambda *_: None
+        """Gets the name of the fact that a timer has fired, and whether that is new."""
+        self.declared: dict[Timer, None] = {}
+        """The timers of the open blocks of `run.timeout`."""
+        self._alarms: list[asyncio.TimerHandle] = []
+        self._watched: dict[Timer, asyncio.TimerHandle] = {}
+        """The next check of each timer of a library that is over, and for which a call is held."""
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Begin a call of the handler."""
+        self.made: set[str] = set()
+        """The names of the calls that the handler has made, and the deadlines of its blocks."""
+        self.cancelled: dict[str, str] = {}
+        """The names of the cancelled calls, and of the facts that say so."""
+        self._expired: dict[str, list[str]] = {}
+        """The timers that a replay has yet to fire, in order, with the calls that wait for them."""
+        self._interrupted_by: dict[str, str] = {}
+        """By the name of a call, the timer whose expiry was stored with its interruption."""
+        just_cancelled: Sequence[str] = ()
+        for name, stored in self._table.stored.items():
+            if name.startswith(CANCELLED):
+                self.cancelled.update(dict.fromkeys(stored.value, name))
+            elif name.startswith(EXPIRED):
+                self._expired[timer := name.removeprefix(EXPIRED)] = stored.value
+                self._interrupted_by |= dict.fromkeys([*just_cancelled, *stored.value], timer)
+            just_cancelled = stored.value if name.startswith(CANCELLED) else ()
+        self.unreached = set(self.cancelled)
+        """The calls that an earlier run has cancelled, and this one has not made yet."""
+        self._overtaken = Counter(name for names in self._expired.values() for name in names)
+        self._to_fire: dict[Timer, str] = {}
+        """The timers of `_expired` that have been set again, with the call that names each."""
+        self._named: Counter[str] = Counter()
+        self._new_cancellations: list[_Cancellation] = []
+        self._new_expiries: dict[str, list[str]] = {}
+        self._delivered, self._began_s = dict(self._table.stored), self._clock()
+        self.unfound = {name for name in self._delivered if name.startswith(DEADLINE)}
+        """The stored deadlines that no limit of this run has claimed."""
+        self._resumed: set[str] = set()
+        """The timers without a stored deadline that have enclosed a replayed outcome."""
+        self._has_warned = False
+
+    def close(self) -> None:
+        """Cancel the alarms; the handler has ended."""
+        while self._alarms:
+            self._alarms.pop().cancel()
+        while self._watched:
+            self._watched.popitem()[1].cancel()
+
+    # --- recording ---------------------------------------------------------------------------
+
+    def note_cancelled(self, call: DurableCall, task: object) -> None:
+        """Record that a call of an asyncio task or a thread has ended with a cancellation."""
+        if call.name not in self.cancelled:
+            self.cancelled[call.name] = ""
+            self._new_cancellations.append(_Cancellation(call, task, next(TICKS)))
+
+    def fire(self, timer: Timer, action: Callable[[], object]) -> None:
+        """Run the callback of a timer, and record what it interrupts."""
+        enclosed = [x for x, task in self.unfinished.items() if branches.encloses(timer, task)]
+        if enclosed and not timer.name:
+            self._name(timer, min(enclosed))
+        cancellations = timer.task.cancelling()
+        action()
+        if timer.name in self._expired:
+            self._overtaken.subtract(self._expired.pop(timer.name))
+            self._to_fire.pop(timer, None)
+            self.on_expiry(expiry_of(timer), False)
+        elif timer.name and (enclosed or timer.task.cancelling() > cancellations):
+            self._new_expiries[timer.name] = enclosed
+            self.on_expiry(expiry_of(timer), True)
+
+    def note_expired(self, timer: str) -> None:
+        """Record that a declared limit has expired without its timer."""
+        if self.must_expire(timer):
+            self._overtaken.subtract(self._expired.pop(timer))
+        else:
+            self._new_expiries[timer] = []
+
+    def queue_facts(self, branch: object, has_open_errors: bool) -> None:
+        """Queue what `branch` goes on from; None stands for a suspension.
+
+        An error that is not stored is retried, and so are the calls that a task group has cancelled
+        because of it. An unrelated branch does not go on from those.
+        """
+        if self._new_cancellations:
+            due, kept = list[DurableCall](), []
+            for each in self._new_cancellations:
+                if has_open_errors and not branches.is_ordered(each.task, each.tick, branch):
+                    kept.append(each)
+                else:
+                    due.append(each.call)
+            self._new_cancellations = kept
+            for start in range(0, len(due), _NAMES_PER_VALUE):
+                calls = due[start : start + _NAMES_PER_VALUE]
+                dropped = [x.name for x in calls if x.kind == "receive" or x.takes_limits]
+                names = [call.name for call in calls]
+                self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
+        while self._new_expiries:
+            enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
+            others = [name for name in enclosed if name not in self.cancelled]
+            self._table.add_value_fact(EXPIRED + timer, others)
+
+    def queue_withdrawals(self, made: Collection[str]) -> None:
+        """Before a restart: give back the messages of the receives that have not returned."""
+        self.queue_facts(None, has_open_errors=False)
+        receives = [x.name for x in list(self._table.stored.values()) if x.kind == "receive"]
+        unmade = [name for name in receives if name not in made and name[0] != "$"]
+        for start in range(0, len(unmade), _NAMES_PER_VALUE):
+            names = unmade[start : start + _NAMES_PER_VALUE]
+            self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
+
+    def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
+        """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
+        names = []
+        for timer in timers:
+            if (stored := self._table.stored.get(DEADLINE + timer.name)) and is_interrupted(stored):
+                continue
+            left_s = timer.when - timer.task.get_loop().time()
+            left_ms = math.ceil(min(1_000 * left_s, MAX_DELAY_MS))
+            names.append(DEADLINE + timer.name)
+            # As a receive that times out, it begins again when a dead letter is replayed.
+            self._table.add_fact(
+                names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0)
+            )
+        return names
+
+    # --- replaying ---------------------------------------------------------------------------
+
+    def timers_around(self, name: str, task: Task, winner: str = "") -> list[Timer]:
+        """Return the live timers that enclose a call. Those that have no name get one.
+
+        Release 0.13 named them after the `winner` of a replayed `first`, which its facts keep.
+        """
+        timers = branches.timers_around(task)
+        for timer in timers:
+            if not timer.name:
+                old = self._next_name(timer, winner)[1] if winner else ""
+                is_old = DEADLINE + old in self._delivered or self.must_expire(old)
+                self._name(timer, winner if is_old else name)
+            elif self.unfound and self._is_misnamed(timer, name, timers):
+                self._name(timer, name)
+        return timers
+
+    def _is_misnamed(self, timer: Timer, call: str, timers: Iterable[Timer]) -> bool:
+        """Whether its deadline is stored under this call, which an earlier run has made first.
+
+        A replay skips enqueues and messages, so the branches of a block may overtake each other.
+        """
+        is_known = DEADLINE + timer.name in self._table.stored or self.must_expire(timer.name)
+        if is_known or timer in self.declared:
+            return False
+        key, _ = self._next_name(timer, call)
+        inner = sum(not x.name and self._next_name(x, call)[0] == key for x in timers)
+        return DEADLINE + digest_of(f"{key}/{self._named[key] + inner + 1}") in self.unfound
+
+    def _next_name(self, timer: Timer, call: str) -> tuple[str, str]:
+        key = f"{call}/{getattr(timer.callback, '__name__', '')}"
+        return key, digest_of(f"{key}/{self._named[key] + 1}")
+
+    def _name(self, timer: Timer, call: str) -> None:
+        key, timer.name = self._next_name(timer, call)
+        self._named[key] += 1
+        self.unfound.discard(DEADLINE + timer.name)
+        deadline = self._table.stored.get(DEADLINE + timer.name)
+        if timer.name in self._expired:
+            self._to_fire[timer] = call
+        elif deadline is not None and deadline.remaining_ms:
+            left_s = deadline.remaining_ms / 1_000 - (self._clock() - self._began_s)
+            # A limit that has passed during the replay still lets its block replay its calls.
+            least_s = min(deadline.remaining_ms / 1_000, _REPLAY_S)
+            alarm = timer.task.get_loop().call_later(max(left_s, least_s), timer.expire)
+            self._alarms.append(alarm)
+
+    def warn_if_started_over(self, name: str, timers: Iterable[Timer]) -> None:
+        """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
+        delivered = self._delivered.get(name)
+        for timer in timers:
+            is_stored = DEADLINE + timer.name in self._delivered or self.must_expire(timer.name)
+            if is_stored or timer in self.declared or name in self.cancelled:
+                continue
+            if delivered is None:
+                is_first = len(self._table.stored) == len(self._delivered)
+                may_be_repeated = is_first and CRASH_NOTE in self._context.notes
+                if (timer.name in self._resumed or may_be_repeated) and not self._has_warned:
+                    self._has_warned = True
+                    what = f"a time limit of asyncio or anyio around {name!r} starts over"
+                    self._context.warn(f"{what} in this run. {_USE_STORED}")
+            elif delivered.status == "pending":  # as in a replayed dead letter
+                self._resumed.discard(timer.name)
+            else:
+                self._resumed.add(timer.name)
+
+    def warn_of_unfound(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        if any(name in self._table.stored for name in self.unfound):
+            self._context.warn(
+                "a replay did not find a time limit that an earlier run had stored, so that limit "
+                "is gone or has started over. A limit of asyncio or anyio is lost if the first "
+                f"call in its block, or the version of Python, changes. {_USE_STORED}"
+            )
+
+    def must_expire(self, timer: str) -> bool:
+        """Whether a timer has fired in an earlier run, and not yet in this one."""
+        return timer in self._expired
+
+    def is_in_time(self, name: str, timer: str) -> bool:
+        """Whether a replay gives a call its outcome before that timer fires."""
+        is_interrupted = name in self.cancelled or self._overtaken[name] > 0
+        has_end = (stored := self._table.stored.get(name)) is not None and stored.end_ms > 0
+        return has_end and not is_interrupted and self.ended_before(name, timer)
+
+    def is_held(self, calls: Sequence[DurableCall], timers: Iterable[Timer]) -> bool:
+        """Whether a call, or the calls of one `first`, must wait for an interruption."""
+        if (self.cancelled or self._overtaken) and any(
+            call.name in self.cancelled or self._overtaken[call.name] > 0 for call in calls
+        ):
+            return True
+        over = [x.name for x in timers if self._is_over(x) or self.ended_after(calls, x.name)]
+        return any(not any(self.ended_before(call.name, each) for call in calls) for each in over)
+
+    def _is_over(self, timer: Timer) -> bool:
+        deadline = self._table.stored.get(DEADLINE + timer.name)
+        has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
+        return timer.is_live and (has_passed or timer.name in self._expired)
+
+    def ended_after(self, calls: Sequence[DurableCall], timer: str) -> bool:
+        """Whether the cluster has ended a wait after a deadline that seems to lie ahead."""
+        deadline = self._table.stored.get(DEADLINE + timer)
+        if deadline is None or not deadline.remaining_ms:
+            return False
+        ended = (self._table.stored[x.name] for x in calls if self._table.is_settled(x.name))
+        return any(each.kind != "value" and each.end_ms > deadline.end_ms for each in ended)
+
+    def ended_before(self, name: str, timer: str) -> bool:
+        """A message may have come after the deadline, while no worker had the execution."""
+        stored, deadline = map(self._table.stored.get, (name, DEADLINE + timer))
+        if stored is not None and stored.kind != "value" and deadline and deadline.end_ms:
+            return 0 < stored.end_ms <= deadline.end_ms  # 0: it is pending, and has no timeout
+        return stored is not None and stored.status != "pending"
+
+    def next_to_fire(self, timers: Collection[Timer]) -> Timer | None:
+        """Return the one of these timers that is over and was the first to be, if any."""
+        return min(filter(self._is_over, timers), key=self.end_of, default=None)
+
+    def end_of(self, timer: Timer) -> tuple[int, int]:
+        """Return when a timer that is over has ended, and its place among those that have fired."""
+        facts = [self._table.stored.get(prefix + timer.name) for prefix in (DEADLINE, EXPIRED)]
+        end_ms = min(fact.end_ms for fact in facts if fact is not None)
+        return end_ms, [*self._expired, timer.name].index(timer.name)
+
+    def time_left_s(self, timer: Timer) -> float:
+        """Return an upper limit of the time until a timer fires by itself or by its alarm."""
+        left_s = timer.when - timer.task.get_loop().time()
+        deadline = self._table.stored.get(DEADLINE + timer.name)
+        return min(left_s, ((deadline and deadline.remaining_ms) or math.inf) / 1_000)
+
+    def watch_held(
+        self,
+        names: Sequence[str],
+        task: Task,
+        patience_s: float,
+        give_up: Callable[[str], None],
+        expire: Callable[[Timer], None],
+    ) -> asyncio.TimerHandle:
+        """Fire the timer that these calls wait for, or give up if it is not set again in time.
+
+        A run that rests does so at once. Giving up on a cancelled call fails, so it waits longer.
+        """
+        for timer in filter(self._is_over, self.timers_around(names[0], task)):
+            if timer not in self.declared and timer not in self._watched:
+                self._expire_later(timer, expire, self._clock() + self._spare_time_s())
+        delay_s = _LOST_S if any(name in self.cancelled for name in names) else patience_s
+        return task.get_loop().call_later(delay_s, self._give_up_if_lost, names, task, give_up)
+
+    def _spare_time_s(self) -> float:
+        """Return how long a replay may linger without making a stored limit end late."""
+        open_limits = (
+            each
+            for name, each in self._delivered.items()
+            if name.startswith(DEADLINE)
+            and EXPIRED + name.removeprefix(DEADLINE) not in self._delivered
+        )
+        left_ms = min((each.remaining_ms or 0 for each in open_limits), default=math.inf)
+        return min(_LOST_S, (left_ms / 1_000 - (self._clock() - self._began_s)) / 2)
+
+    def _expire_later(self, timer: Timer, expire: Callable[[Timer], None], at_s: float) -> None:
+        """Its block may work until `at_s`, unless a later outcome is waiting for its turn."""
+
+        def check() -> None:
+            if not timer.is_live:
+                return
+            ended = (name for name in self.unfinished if self._table.is_settled(name))
+            is_awaited = any(x not in self.cancelled and self._overtaken[x] <= 0 for x in ended)
+            if (is_awaited or self._clock() >= at_s) and self._has_replayed_for(timer):
+                expire(timer)
+            else:
+                self._expire_later(timer, expire, at_s)
+
+        self._watched[timer] = timer.task.get_loop().call_later(_CHECK_S, check)
+
+    def _has_replayed_for(self, timer: Timer) -> bool:
+        """Whether all that an earlier run had done before this limit was over is done again."""
+        inside = (x for x, task in self.unfinished.items() if branches.encloses(timer, task))
+        if any(self.is_in_time(name, timer.name) for name in inside):
+            return False
+        for name in takewhile(expiry_of(timer).__ne__, self._delivered):
+            calls = calls_behind(self._delivered[name])
+            is_to_fire = name.startswith(EXPIRED) and self.must_expire(name.removeprefix(EXPIRED))
+            if is_to_fire or not self.made.issuperset(calls):
+                return False
+        return True
+
+    def _give_up_if_lost(
+        self, names: Sequence[str], task: Task, give_up: Callable[[str], None]
+    ) -> None:
+        around = (x for x in self.timers_around(names[0], task) if x not in self.declared)
+        if any(DEADLINE + each.name not in self._delivered for each in around):
+            return  # it may be the same limit under another name, and it ends the wait anyway
+        found = {each.name for each in (*self._to_fire, *self.declared) if each.is_live}
+        for name in names:
+            timer = self._interrupted_by.get(name, "")
+            if timer in found or not self.must_expire(timer):
+                continue
+            if self._overtaken[name] > 0:
+                self._context.warn(
+                    f"a replay has not reached the time limit that had expired during {name!r}, "
+                    "and has gone on without it, so it may take another path. Unless a deploy has "
+                    "removed the limit, move the work before it into a checkpoint"
+                )
+                self.on_expiry(EXPIRED + timer, False)
+                give_up(name)
+            elif name in self.cancelled:
+                give_up(name)
+
+    def give_up(self, held: Sequence[str]) -> CheckpointError | None:
+        """Nothing is going to interrupt these calls. Return the error, if they cannot go on."""
+        for name in held:
+            if self._overtaken[name] > 0:  # by a timer that only the first run had
+                del self._overtaken[name]
+                return None
+        name = next(name for name in held if name in self.cancelled)
+        return self._error(f"the durable call {name!r} was cancelled", self.cancelled[name] or name)
+
+    def missed_deadline(self) -> CheckpointError | None:
+        """Return the error for a replay that has beaten a timer which had interrupted the task."""
+        for timer, call in self._to_fire.items():
+            if not (timer.is_live or self._expired[timer.name]):
+                what = f"a time limit around the durable call {call!r} expired"
+                return self._error(what, EXPIRED + timer.name)
+        return None
+
+    def _error(self, what: str, fact: str) -> CheckpointError:
+        return CheckpointError(
+            f"{what} and the task went on, but this replay takes another path. Make the cause "
+            "repeatable: put it into a checkpoint, or wait with `first`. "
+            + how_to_run_again(fact, self._context)
+        )
+
+
+class Cleanup:
+    """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
+
+    That is the first call that the cancellation has interrupted, or that has not been made before.
+    A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If
+    it is a wait that the cancellation has interrupted, it begins again under another name.
+    Each replay finds this point again. The fact `$cleanup` separates the calls before it from the
+    clean-up's own.
+    """
+
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+    ) -> None:
+        self.is_due = context.cleaning_up
+        self.has_begun = False
+        """Whether the cancellation has been raised."""
+        self._context = context
+        self._table = table
+        self._allowed: set[str] = set()
+        self._clock, self._called_s = clock, clock()
+        earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
+        self.unmade = {name for name in earlier if name[0] != "$"}
+        """The calls from before the cancellation that this run has yet to make."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the replay has had its time to get to where it was cancelled."""
+        return self._clock() - self._called_s >= (_CATCH_UP_S if self.unmade else _SETTLE_S)
+
+    def begin(self) -> None:
+        """Record that the cancellation is raised."""
+        self.has_begun = True
+        self.unmade.clear()
+        self._table.add_value_fact(CLEANUP_CHECKPOINT, True)
+
+    def cancel_early(self, task: Task) -> None:
+        """Cancel a replay that is too slow, so that at least the blocks it is in clean up."""
+        if not (self.has_begun or self._allowed):
+            self._context.warn(
+                "the replay for the clean-up was too slow and was cancelled where it was, so the "
+                "`finally` blocks that it had not entered did not run. A replay repeats all work "
+                "outside checkpoints, also `asyncio.sleep`: use `run.sleep` and checkpoints, or "
+                "raise cleanup_timeout"
+            )
+            task.cancel(WHY)
+            self.begin()
+
+    def note_call(
+        self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]
+    ) -> None:
+        """Call this on the stack of the code that makes the call. It may rename the call."""
+        if not self.is_due:
+            return
+        self.unmade.discard(call.name)
+        self._called_s = self._clock()
+        if (stored := self._table.stored.get(call.name)) is None:
+            if self.allows_new(blocking):
+                self._allowed.add(call.name)
+        elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
+            call.name = f"$again-{digest_of(call.name)}"
+            self._allowed.add(call.name)
+
+    def allows_new(self, blocking: bool) -> bool:
+        """Whether the code on the stack may do what no earlier run has done."""
+        # `except Exception` catches the cancellation of a plain function, which must not go on.
+        is_unwinding = self.has_begun and (not blocking or sys.exception() is not None)
+        return not self.is_due or is_unwinding or self._is_in_finally()
+
+    def _is_in_finally(self) -> bool:
+        return is_in_finally(
+            lambda function: self._context.warn(
+                f"the source of {function!r} cannot be read, so a `finally` block that it "
+                "was in when it was cancelled does not finish; clean up in a context manager"
+            )
+        )
+
+    def stops(self, calls: Sequence[DurableCall]) -> bool:
+        """Whether a call, or the calls of one `first`, must end with the cancellation."""
+        if not self.is_due or isinstance(calls[0], DeadlineCall):
+            return False
+        return any(self._stops(call.name) for call in calls)
+
+    def _stops(self, name: str) -> bool:
+        stored = self._table.stored.get(name)
+        return name not in self._allowed if stored is None else is_interrupted(stored)
+
+    async def store_interrupted(
+        self, call: ValueCall, fields: Fields | None, blocking: bool
+    ) -> None:
+        """In the run before the clean-up, store what is left of a checkpoint that was running."""
+        with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
+            if not self._table.stored:  # the cluster resumes only an execution with a checkpoint
+                await self._table.write_value(_INTERRUPTED, call.name, blocking)
+            if (fields := fields or await call.outlast()) is not None:
+                await self._table.write(call, fields, blocking)
+
+    def raise_now(self, blocking: bool) -> NoReturn:
+        """Raise the cancellation in the caller alone."""
+        self.begin()
+        raise ExecutionCancelled(WHY) if blocking else asyncio.CancelledError(WHY)
+
+
+def calls_behind(stored: Checkpoint) -> list[str]:
+    """Return the calls and blocks that a checkpoint or a fact shows to have been made."""
+    name = stored.name
+    if name.startswith(CANCELLED):
+        return list(stored.value)
+    if name.startswith(ENDED_PREFIX):
+        return [DEADLINE + name.removeprefix(ENDED_PREFIX)]
+    return [name] if name[0] != "$" or (name.startswith(DEADLINE) and ":" in name) else []
+
+
+def expiry_of(timer: Timer) -> str:
+    """Return the name of the fact that a timer has fired."""
+    return EXPIRED + timer.name
+
+
+def is_interrupted(stored: Checkpoint) -> bool:
+    """Whether a wait was pending when its execution was cancelled."""
+    return stored.error is not None and stored.error.error_type == INTERRUPTED

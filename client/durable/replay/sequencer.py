@@ -1,0 +1,307 @@
+"""Hands the outcomes of concurrent calls to the task one at a time, in an order that replays keep.
+
+An outcome waits for its *turn*. A turn comes when the task has finished reacting to the previous
+one, so a race has one winner, and a branch gets as far as it had before another cancels it.
+
+    1. outcomes that precede the record (see `order`), by the cluster's time and in groups
+    2. recorded outcomes, in their order
+    3. the others, by the cluster's time; they are added to the record
+
+A replay may not reach the next recorded outcome, because a deploy has removed its call or the task
+has taken another path. It then *gives up* on that one: as soon as all branches rest, and otherwise
+after a short wait, which ends before any time limit around the waiting calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from timeball.client.durable.observed import branches
+from timeball.client.durable.observed.branches import Task, Timer
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.replay.interruptions import Interruptions
+from timeball.client.durable.replay.order import RecordedOrder
+from timeball.client.handlers.context import ExecutionContext, post
+
+_QUIET_CHECKS = 4
+"""Loop iterations without a step of the handler: done callbacks may still be queued."""
+_MAX_CHECKS = 64
+"""Loop iterations after which a turn no longer waits for a branch that is always runnable."""
+_SAME_TIME_MS = 250
+"""Outcomes that precede the record and are this close take their turn together."""
+PATIENCE_S = 5.0
+
+
+class Turn(NamedTuple):
+    """An outcome that waits. Its call goes on when `woken` is done and it no longer waits."""
+
+    name: str
+    task: Task
+    woken: asyncio.Future[None]
+    end_ms: float
+
+
+class Turns:
+    """The turns of one lease. Only async calls take any.
+
+    `is_timer_due` says whether a stored time limit has to expire before the next turn.
+    `on_stop` is called when no further turn can be given for now.
+    """
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        table: CheckpointTable,
+        interruptions: Interruptions,
+        is_timer_due: Callable[[], bool],
+        on_stop: Callable[[asyncio.AbstractEventLoop], None],
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._interruptions = interruptions
+        self._is_timer_due = is_timer_due
+        self._on_stop = on_stop
+        self.waiting: dict[str, Turn] = {}
+        self._unsorted: dict[str, None] = {}
+        """The waiting outcomes that are not in `_ahead`."""
+        self._task: Task | None = None
+        """The latest task that has waited."""
+        self._step: asyncio.Handle | None = None
+        self._alarm: asyncio.TimerHandle | None = None
+        self._pauses = 0
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Begin a call of the handler."""
+        self.order = RecordedOrder(self._table, self._context.token)
+        self._ahead = OrderedDict.fromkeys(self.order.sequence)
+        """The outcomes that have a place and have not had their turn."""
+        self._placed = set(self._ahead)
+        self.newly_placed: set[str] = set()
+        """The outcomes that had no place, so that no call of an earlier run has followed them."""
+        self._previous = ""
+        self._replayed_ms = 0.0
+        """The time up to which the outcomes that precede the record have had their turn."""
+        self._is_patient = True
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether it is about to look for the next turn."""
+        return self._step is not None
+
+    # --- called for the task's calls ---------------------------------------------------------
+
+    def note_overlap(self, task: Task) -> None:
+        """Record that a call begins while another is unfinished."""
+        if not (self.order.has_begun or branches.is_alone(task)):
+            self.order.begin(self._interruptions.unfinished)
+
+    def passes(self, name: str, task: Task | None, is_new: bool) -> bool:
+        """Give an outcome its turn at once if nothing can race with it. None is a thread."""
+        if task is None or (self.waiting and self._loop() is not task.get_loop()):
+            if name in self._ahead:
+                del self._ahead[name]
+                self._resume_from_any_thread()
+            return True
+        if not self.order.has_begun or name in self.order.earlier:
+            if is_new or self._end_ms(name) <= self._replayed_ms:
+                return True
+            if is_alone := branches.is_alone(task):
+                self._replayed_ms = self._end_ms(name) + _SAME_TIME_MS
+            return is_alone
+        if not branches.is_alone(task):
+            return False
+        if name in self._ahead:
+            while self._advance() != name:
+                pass
+        elif is_new and (stored := self._table.stored.get(name)) and stored.kind == "value":
+            self._ahead.clear()
+            self._previous = name
+        return True
+
+    def wait(self, name: str, task: Task) -> asyncio.Future[None]:
+        """Let an outcome wait for its turn."""
+        woken: asyncio.Future[None] = task.get_loop().create_future()
+        self.waiting[name], self._task = Turn(name, task, woken, self._end_ms(name)), task
+        if name not in self._ahead:
+            self._unsorted[name] = None
+        if self._step is None:
+            self.resume()
+        return woken
+
+    def withdraw(self, name: str) -> None:
+        """Forget an outcome whose call is cancelled, if it still waits."""
+        if self.waiting.pop(name, None) is not None:
+            self._unsorted.pop(name, None)
+            self._ahead.pop(name, None)
+        if self.waiting and self._step is None:
+            self.resume()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Give no turn in this block, after which an outcome that may be earlier will wait."""
+        self._pauses += 1
+        try:
+            yield
+        finally:
+            self._pauses -= 1
+            self.resume()
+
+    # --- time limits -------------------------------------------------------------------------
+
+    def note_expiry(self, fact: str, is_new: bool) -> None:
+        """Record that a time limit has expired. The next turn waits for the task's reaction."""
+        if is_new and self.order.has_begun:
+            self.order.add(fact, self._previous)
+        if self._ahead.pop(fact, False) is None or (is_new and self.order.has_begun):
+            self._previous = fact
+        self.resume()
+
+    def has_place(self, fact: str) -> bool:
+        """Whether an expiry is in the record, and has not had its turn."""
+        return fact in self._ahead
+
+    def is_next(self, fact: str) -> bool:
+        """Whether all that precedes a recorded expiry has had its turn, or is given up."""
+        if any(map(self._precedes_record, self._unsorted)):
+            return False
+        if self._is_patient:
+            return fact == self._head()
+        return fact == next((x for x in self._ahead if x == fact or x in self.waiting), "")
+
+    # --- giving up ---------------------------------------------------------------------------
+
+    def give_up(self, expiries: Collection[str]) -> None:
+        """All branches rest, so skip what they have not reached. `expiries` are reached."""
+        reached = self._interruptions.unfinished
+        while (name := self._head()) and name not in reached and name not in expiries:
+            self._skip(name)
+        self.resume()
+
+    def can_give_up(self) -> bool:
+        """Whether the call of the next recorded outcome has not been made."""
+        return (name := self._head()) != "" and name not in self._interruptions.unfinished
+
+    def patience_s(self, timers: Iterable[Timer]) -> float:
+        """Return how long to wait for the record: well short of the first of these limits."""
+        timeout_s = self._context.delivery.timeout_ms / 1_000 or math.inf
+        limit_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
+        return min(PATIENCE_S, timeout_s / 4, limit_s / 2)
+
+    def limit_patience(self, loop: asyncio.AbstractEventLoop, timers: Iterable[Timer]) -> None:
+        """Stop waiting for the record after `patience_s`."""
+        at_s = loop.time() + self.patience_s(timers)
+        if self._is_patient and (self._alarm is None or at_s < self._alarm.when()):
+            self.stop_alarm()
+            self._alarm = loop.call_at(at_s, self._lose_patience, loop)
+
+    def stop_alarm(self) -> None:
+        """Undo `limit_patience`."""
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
+
+    def _lose_patience(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._alarm, self._is_patient = None, False
+        self.resume()
+        self._on_stop(loop)
+
+    def _skip(self, name: str) -> None:
+        # A call without a place may be what the skipped ones are waiting for.
+        overtaker = next((each for each in self.waiting if each in self._ahead), "")
+        if overtaker and name[0] != "$" and name not in self._interruptions.unfinished:
+            self._context.warn(
+                f"a replay has not reached {name!r}, whose outcome came before that of "
+                f"{overtaker!r}, and has gone on without it. If these calls race, the winner may "
+                "differ. Unless a deploy has removed the call, move the work before it into a "
+                "checkpoint"
+            )
+        self._advance()
+
+    # --- giving turns ------------------------------------------------------------------------
+
+    def resume(self) -> None:
+        """Look for the next turn, once the task is quiet."""
+        if self._step is not None:
+            self._step.cancel()
+        self._step = self._loop().call_soon(self._check, None, 0, 0) if self.waiting else None
+
+    def _resume_from_any_thread(self) -> None:
+        if self.waiting:
+            post(self._loop(), self.resume)
+
+    def _check(self, earlier: object, quiet: int, checks: int) -> None:
+        assert self._task is not None
+        loop, activity = self._loop(), branches.activity(self._task)
+        quiet = quiet + 1 if activity == earlier else 1
+        if self.waiting and quiet < _QUIET_CHECKS and checks < _MAX_CHECKS:
+            self._step = loop.call_soon(self._check, activity, quiet, checks + 1)
+            return
+        self._step = None
+        if turns := [] if self._pauses else self._choose():
+            self.stop_alarm()
+            for turn in turns:
+                self._unsorted.pop(turn.name, None)
+                del self.waiting[turn.name]
+                if not turn.woken.done():
+                    turn.woken.set_result(None)
+            self.resume()
+        else:
+            self._on_stop(loop)
+
+    def _choose(self) -> list[Turn]:
+        """Return the turns to give now, and count them as given."""
+        if self._is_patient and self._is_timer_due():
+            return []
+        unsorted = sorted((self.waiting[x] for x in self._unsorted), key=lambda each: each.end_ms)
+        if earlier := [x for x in unsorted if self._precedes_record(x.name)]:
+            # A wide fan-out takes its turns in groups, so that a replay stays linear.
+            self._replayed_ms = earlier[len(earlier) // 8].end_ms + _SAME_TIME_MS
+            return [each for each in earlier if each.end_ms <= self._replayed_ms]
+        if skipped := [each for each in unsorted if each.name in self._placed]:
+            return skipped[:1]
+        while not self._is_patient and (name := self._head()) and name not in self.waiting:
+            self._skip(name)
+        if not self._head():
+            self._place(unsorted)
+        turn = self.waiting.get(self._head())
+        if turn is None:
+            return []
+        self._advance()
+        return [turn]
+
+    def _place(self, turns: list[Turn]) -> None:
+        """One fact then covers all that are waiting, however many effects follow from them."""
+        after = self._previous
+        for turn in turns:
+            self.order.add(turn.name, after)
+            self._ahead[after := turn.name] = None
+            self.newly_placed.add(turn.name)
+        self._placed.update(self._ahead)
+        self._unsorted.clear()
+
+    def _precedes_record(self, name: str) -> bool:
+        return not self.order.has_begun or name in self.order.earlier
+
+    def _head(self) -> str:
+        """Return the next outcome that has a place. A call that was cancelled gets no turn."""
+        while (name := next(iter(self._ahead), "")) in self._interruptions.cancelled:
+            self._advance()
+        return name
+
+    def _advance(self) -> str:
+        self._previous, _ = self._ahead.popitem(last=False)
+        return self._previous
+
+    def _end_ms(self, name: str) -> float:
+        stored = self._table.stored.get(name)
+        return math.inf if stored is None else stored.end_ms
+
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        assert self._task is not None
+        return self._task.get_loop()

@@ -1,0 +1,597 @@
+"""Waits for pending checkpoints, and decides when a run suspends.
+
+An async call that must wait parks, and a blocking one blocks its thread. The run suspends when no
+branch can make progress: the handler's task is then cancelled, and its threads get `Suspended`.
+Until then the calls poll, and the run may become idle; see `idleness`.
+A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
+interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
+An outcome also parks until it has its turn; see `turns`.
+
+In a stopping worker, a paused execution or a queue that is short of room, a checkpoint waits
+likewise instead of starting (a *handover*). The run then suspends as soon as no call is in flight,
+and is due again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+from msgspec.structs import replace
+
+from timeball.client.durable.observed import branches, introspection
+from timeball.client.durable.observed.branches import Timer
+from timeball.client.durable.observed.threads import Blocked, Threads
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.replay.idleness import Idleness
+from timeball.client.durable.replay.interruptions import WHY, Cleanup, Interruptions, expiry_of
+from timeball.client.durable.replay.scopes import Scopes, passive_around
+from timeball.client.durable.replay.sequencer import Turns
+from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.durable_methods import Scope, Suspended
+from timeball.client.handlers.exits import is_observed
+from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.messages import Checkpoint, Suspension
+from timeball.client.transport.scopes import current_loop
+
+log = logging.getLogger("timeball.worker")
+
+MAX_STAY_MS = 3_000
+"""The longest sleep that may keep its slot."""
+_FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
+FULL_QUEUE_MS = 1_000
+"""How long a run suspends if there is no room for a write, so that its slot can make room."""
+_EVICTED_MS = 60_000
+"""How long a run suspends if its worker has too many idle runs. A branch may still have work."""
+_PROMPT_CHECKS = 8
+"""Loop iterations in which branches may come to rest before they are checked by a timer."""
+_QUIET_CHECKS = 3
+"""Loop iterations for which several branches must rest: done callbacks may still be queued."""
+_MAX_CHECK_S = 0.25
+_THREAD_CHECK_S = 0.02
+"""How soon a blocked thread first checks again whether the others rest."""
+_WARN_S = 60.0
+
+
+class _Parked(NamedTuple):
+    names: Sequence[str]
+    task: asyncio.Task[Any]
+    scope: Scope | None
+    thread: threading.Thread
+    is_held: bool = False
+
+
+class Waits:
+    """The calls of one lease that are in flight or parked."""
+
+    def __init__(
+        self,
+        writer: Writer,
+        context: ExecutionContext,
+        decision: Decision,
+        table: CheckpointTable,
+        interruptions: Interruptions,
+    ) -> None:
+        self.before_suspending: Callable[[], None] = lambda: None
+        """Called when the branches are at rest, to queue facts."""
+        self.on_suspending: Callable[[], None] = lambda: None
+        """Called when the run suspends for its waits, so it has replayed all that it can."""
+        self.scopes = Scopes()
+        self.turns = Turns(context, table, interruptions, self._is_timer_due, self._watch_soon)
+        self._interruptions = interruptions
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+        self._table = table
+        self._lock = threading.Condition()
+        self._in_flight = 0
+        """Calls that are running their function or writing."""
+        self._polls = 0
+        """Those of the calls in flight that only ask for the state of a wait."""
+        self._threads = Threads(context)
+        self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
+        self._parked: dict[asyncio.Future[None], _Parked] = {}
+        self._held = self._quiet = 0
+        self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
+        """The branches that have come to where their job was cancelled."""
+        self._staying = 0
+        """Parked sleeps that keep the run from suspending."""
+        self._leaving = 0
+        """Checkpoints that wait for a handover."""
+        self._recording: set[asyncio.Task[None]] = set()
+        """The writes that no call waits for. They count as in flight."""
+        self._branches: set[asyncio.Task[Any]] = set()
+        """The tasks that have made calls that were not replayed."""
+        self._watcher: asyncio.Handle | None = None
+        self._warn_at_s: float | None = None
+        self._drained: asyncio.Future[None] | None = None
+
+    @property
+    def has_unfinished_calls(self) -> bool:
+        """Whether any call is in flight or parked."""
+        return self._in_flight > len(self._recording) or bool(self._parked or self._threads.blocked)
+
+    def add_in_flight(self, change: int, is_poll: bool = False) -> None:
+        """Count a call that begins (1) or ends (-1) work that a suspension must wait for."""
+        with self._lock:
+            self._in_flight += change
+            self._polls += change * is_poll
+            if self._in_flight:
+                return
+            self._lock.notify_all()
+        if (drained := self._drained) is not None:
+            post(drained.get_loop(), _resolve, drained)
+        elif (parked := next(iter(self._parked), None)) is not None:
+            post(parked.get_loop(), self._watch_soon, parked.get_loop())
+
+    async def drain(self) -> None:
+        """Wait until no call is in flight."""
+        while self._in_flight and (not self._context.is_interrupted or self._context.may_finish):
+            self._drained = asyncio.get_running_loop().create_future()
+            await self._drained
+
+    def wake_parked(self) -> None:
+        """Let the parked calls check whether they must go on waiting; from any thread."""
+        for future in list(self._parked):
+            if not future.done():
+                post(future.get_loop(), _resolve, future)
+
+    def _wake_ended(self) -> None:
+        for future, parked in list(self._parked.items()):
+            if not self._idleness.ended.isdisjoint(parked.names):
+                post(future.get_loop(), _resolve, future)
+
+    def _is_busy(self) -> bool:
+        return self._in_flight > self._polls or self._staying > 0
+
+    def add_branch(self, task: asyncio.Task[Any]) -> None:
+        """Note a task whose call is not simply replayed."""
+        self._branches.add(task)
+        self._decision.raise_if_stopped(False)
+
+    async def store_facts(self, name: str, blocking: bool) -> None:
+        """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
+        await self._go_on(name, blocking)
+        self.turns.order.queue_facts()
+        if self._table.collect_facts():
+            if not await self._table.store_facts(blocking):
+                await self.leave(name, blocking)
+            self._decision.raise_if_stopped(blocking)
+
+    # --- pending checkpoints -----------------------------------------------------------------
+
+    async def until_settled(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Wait until the checkpoint of one of these calls exists and is no longer pending."""
+        poll_ms, names = _FIRST_POLL_MS, [call.name for call in calls]
+        with self._idleness.watching(names, blocking):
+            while not any(map(self._table.is_settled, names)):
+                wait_ms = min(poll_ms, self._time_left_ms(names))
+                if blocking:
+                    await self._block(names, wait_ms)
+                elif wait_ms:
+                    await self._park(names, wait_ms)
+                poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
+                for call in calls:
+                    await self.poll(call, blocking)
+            await self._go_on(names[0], blocking)
+
+    async def _go_on(self, name: str, blocking: bool) -> None:
+        """End the run's idleness. No time limit may expire only because a slot was not free."""
+        if self._idleness.is_idle:
+            task = None if blocking else asyncio.current_task()
+            timers = [] if task is None else self._interruptions.timers_around(name, task)
+            within_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
+            await self._idleness.end(blocking, within_s)
+        self._idleness.has_worked = True
+
+    def _time_left_ms(self, names: Sequence[str]) -> float:
+        pending = filter(None, map(self._table.stored.get, names))
+        times_ms = [each.remaining_ms for each in pending if each.remaining_ms is not None]
+        return min(times_ms, default=math.inf)
+
+    async def hold(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+        """Wait for what has interrupted these calls in an earlier run. That may cancel them."""
+        interruptions, names = self._interruptions, [call.name for call in calls]
+        self._branches.add(task)
+        self._held += 1
+        patience_s = self.turns.patience_s(interruptions.timers_around(names[0], task))
+        alarm = interruptions.watch_held(names, task, patience_s, self._give_up, self.expire)
+        try:
+            while interruptions.is_held(calls, interruptions.timers_around(names[0], task)):
+                await self._park(names, _MAX_POLL_MS, is_held=True)
+        finally:
+            alarm.cancel()
+            self._held -= 1
+
+    async def until_cancelled(
+        self, name: str, task: asyncio.Task[Any], cleanup: Cleanup
+    ) -> NoReturn:
+        """Wait until all branches have replayed what they can; the handler is then cancelled."""
+        self._branches.add(task)
+        self._to_cancel[task] = cleanup
+        try:
+            while True:
+                await self._park([name], _MAX_POLL_MS)
+        finally:
+            del self._to_cancel[task]
+
+    def _cancel(self, roots: set[asyncio.Task[Any]]) -> None:
+        """Cancel the handler's task, and later the branches that this has not reached."""
+        cleanup = next(iter(self._to_cancel.values()))
+        for task in list(self._to_cancel if cleanup.has_begun else roots):
+            task.cancel(WHY)
+        cleanup.begin()
+
+    async def take_turn(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
+        """Wait until the task may see the outcome of a call."""
+        turns = self.turns
+        if task is None:
+            self._threads.note_caller()
+        if turns.passes(name, task, is_new):
+            return
+        assert task is not None
+        self._branches.add(task)
+        try:
+            await self._park([name], math.inf, turns.wait(name, task), is_held=True)
+            while name in turns.waiting:
+                await self._park([name], math.inf, turns.wait(name, task), is_held=True)
+        finally:
+            turns.withdraw(name)
+
+    async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
+        """Return the current state of a wait, as `CheckpointTable.write` does."""
+        self.add_in_flight(1, is_poll=True)
+        try:
+            return await self._table.write(call, call.poll(), blocking)
+        finally:
+            self.add_in_flight(-1, is_poll=True)
+
+    async def _park(
+        self,
+        names: Sequence[str],
+        wait_ms: float,
+        woken: asyncio.Future[None] | None = None,
+        is_held: bool = False,
+    ) -> None:
+        self._decision.raise_if_stopped(False)
+        task = asyncio.current_task()
+        assert task is not None
+        loop = asyncio.get_running_loop()
+        woken = woken or loop.create_future()
+        timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, _resolve, woken)
+        self._parked[woken] = _Parked(
+            names, task, self.scopes.current, threading.current_thread(), is_held
+        )
+        self._watch_soon(loop)
+        try:
+            await woken
+        finally:
+            if timer is not None:
+                timer.cancel()
+            del self._parked[woken]
+            if self._parked:  # if this call was cancelled, its branch may end without another
+                self._watch_soon(loop)
+        self._decision.raise_if_stopped(False)
+
+    # --- threads -----------------------------------------------------------------------------
+
+    async def _block(self, names: list[str], wait_ms: float) -> None:
+        """Suspend as soon as the other branches rest. Return if it is time to poll before that."""
+        until_s, pause_s = time.monotonic() + wait_ms / 1_000, _THREAD_CHECK_S
+        # The handler may be about to hand further work to its threads, so they look twice.
+        has_rested = threading.current_thread() is HANDLER_THREADS.get(self._context)
+        with self._threads.blocking(names, self.scopes.current):
+            while not self._decision.is_made:
+                self._decision.raise_if_stopped(True)
+                if current_loop() is not None:  # an inline test, whose loop this call blocks
+                    break
+                if self._idleness.is_evicted and not self._tasks_of_blocked():
+                    break
+                if tasks := self._tasks_of_blocked():
+                    has_rested = False
+                    post(loop := tasks[0].get_loop(), self._watch_soon, loop)
+                elif self._in_flight or self.are_threads_working() or self._must_stay():
+                    has_rested = False
+                elif has_rested:
+                    break
+                else:
+                    has_rested = True
+                time.sleep(pause_s)  # noqa: ASYNC251
+                pause_s = min(1.5 * pause_s, _MAX_CHECK_S / 2)
+                await self._idleness.check(True)
+                is_due = time.monotonic() >= until_s or not self._idleness.ended.isdisjoint(names)
+                if is_due and not (has_rested or self._decision.is_made):
+                    return
+            self._suspend_blocking(names)
+
+    def _tasks_of_blocked(self) -> list[asyncio.Task[Any]]:
+        """Return tasks of the handler whose event loop decides for its blocked threads, if any."""
+        if not self._threads.blocked:
+            return []
+        known = self._writer.task_of(self._context), *self.scopes.branches, *self._branches.copy()
+        tasks = [x for x in known if isinstance(x, asyncio.Task) and not x.done()]
+        return tasks[:1]
+
+    def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
+        """Whether a thread that is not in a durable wait can make progress."""
+        parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
+        waiting = {
+            threading.current_thread(),
+            *besides,
+            *blocked,
+            *(each.thread for each in parked),
+        }
+        if passive_around(scopes := self._waiting_scopes()):
+            _, nested = self.scopes.divide((), scopes)
+            return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
+        return self._threads.are_working(waiting, self.scopes.branches)
+
+    def _waiting(self) -> list[_Parked | Blocked]:
+        return [*self._parked.copy().values(), *self._threads.blocked.copy().values()]
+
+    def _waiting_scopes(self) -> list[Scope | None]:
+        return [each.scope for each in self._waiting()]
+
+    # --- short sleeps ------------------------------------------------------------------------
+
+    def may_stay(self, call: DurableCall, stored: Checkpoint) -> bool:
+        """Whether a new async call is a sleep that keeps its slot."""
+        if call.kind != "sleep" or stored.status != "pending":
+            return False
+        is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
+        return is_short and self._writer.may_stay(self._context)
+
+    async def stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> None:
+        """Sleep from the time of the call. The task goes on while the end is being stored."""
+        clock = self._writer.clock
+        ends_s = called_s + call.poll()["delay_ms"] / 1_000
+        due_s = clock() + (stored.remaining_ms or 0) / 1_000
+        self._staying += 1
+        try:
+            while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
+                await self._park([call.name], 1_000 * left_s)
+        finally:
+            self._staying -= 1
+        self.record(self._record_end(call, due_s - clock()))
+        self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
+
+    async def _record_end(self, call: DurableCall, after_s: float) -> None:
+        """If this fails, the sleep stays pending, and a replay finds it due."""
+        await asyncio.sleep(after_s)
+        with suppress(Exception, Suspended):
+            await self._table.write(call, call.poll(), False)
+
+    def record(self, writing: Coroutine[Any, Any, None]) -> None:
+        """Run a write that no call waits for. A suspension or an outcome does."""
+        self.add_in_flight(1)
+        task = asyncio.Task(writing)  # `create_task` would make it one of the handler's branches
+        self._recording.add(task)
+        task.add_done_callback(self._recorded)
+
+    def _recorded(self, task: asyncio.Task[None]) -> None:
+        self._recording.discard(task)
+        self.add_in_flight(-1)
+
+    # --- suspending --------------------------------------------------------------------------
+
+    async def leave(self, name: str, blocking: bool) -> NoReturn:
+        """Suspend, because there is no room for a call that is in flight."""
+        while True:
+            await self.hand_over(name, blocking)
+
+    async def hand_over(self, name: str, blocking: bool) -> None:
+        """Suspend instead of starting a call that is in flight. Returns if that takes long."""
+        self._leaving += 1
+        self.add_in_flight(-1)
+        try:
+            if blocking:
+                self._suspend_blocking([name])
+            await self._park([name], FULL_QUEUE_MS)
+        finally:
+            self.add_in_flight(1)
+            self._leaving -= 1
+
+    def _watch_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+        self._quiet = 0
+        self._watcher = loop.call_soon(self._watch, loop, 0)
+
+    def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
+        """Repeat an earlier interruption, or suspend, as soon as the branches have come to rest."""
+        decision = self._decision
+        if decision.has_ended or decision.is_made or self._context.is_interrupted:
+            return
+        is_busy = self._in_flight or (self._staying and not self._leaving)
+        if self.turns.is_moving or not (self._parked or self._threads.blocked):
+            return
+        if self.turns.waiting:
+            self.turns.limit_patience(loop, self._timers())
+        if is_busy and not self._held:
+            return
+        self._branches = {task for task in self._branches if not task.done()}
+        roots = branches.roots_of([*self._branches, *self._tasks_of_blocked()])
+        is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
+        must_leave = self._leaving > 0 or self._idleness.is_evicted
+        is_overdue = must_leave and checks >= _PROMPT_CHECKS and not is_enqueuing
+        is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
+        action = self._next_action(roots, is_resting, is_overdue)
+        self._quiet = 0 if action is None else self._quiet + 1
+        if action is not None and (
+            self._quiet > _QUIET_CHECKS or all(map(branches.is_alone, roots))
+        ):
+            self._quiet = checks = 0
+            action()
+        elif action is None and not (self._held or is_resting):
+            self._warn_if_held(loop.time())
+        if checks < _PROMPT_CHECKS or self._quiet:
+            self._watcher = loop.call_soon(self._watch, loop, checks + 1)
+        else:
+            delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
+            delay_s *= 4 if self._idleness.is_idle else 1
+            self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
+
+    def _next_action(
+        self, roots: set[asyncio.Task[Any]], is_resting: bool, is_overdue: bool
+    ) -> Callable[[], None] | None:
+        """Choose the earliest of the stored events that are left, and else the suspension."""
+        timers = self._timers() if is_resting or self._held else []
+        if is_resting and is_overdue:
+            return partial(self._suspend, roots, timers)
+        if (timer := self._due_timer(timers)) is not None:
+            is_ready = is_resting or not self._is_working_within(timer)
+            return partial(self.expire, timer) if is_ready else None
+        turns, expiries = self.turns, list(map(expiry_of, timers))
+        if turns.waiting or any(map(turns.has_place, expiries)):
+            turns.limit_patience(asyncio.get_running_loop(), self._timers())
+            may_give_up = is_resting and turns.can_give_up()
+            return partial(turns.give_up, expiries) if may_give_up else None
+        if (cleanup := next(iter(self._to_cancel.values()), None)) and not self._leaving:
+            is_ready = is_resting or (cleanup.is_overdue and not self._is_busy())
+            return partial(self._cancel, roots) if is_ready else None
+        if not is_resting:
+            return None
+        if not self._held:
+            return None if self._must_stay() else partial(self._suspend, roots, timers)
+        has_timers = any(timer not in self._interruptions.declared for timer in timers)
+        may_end_soon = has_timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
+        return None if may_end_soon else self._give_up
+
+    def _must_stay(self) -> bool:
+        """A suspension waits for the keys of one acquisition only, which would delay the others."""
+        may_stay = self._writer.can_watch and not (self._leaving or self._idleness.is_evicted)
+        return may_stay and self._table.waits_for_different_keys(self._parked_names())
+
+    def _due_timer(self, timers: list[Timer]) -> Timer | None:
+        """Return the stored time limit that must expire before any further turn."""
+        turns, interruptions = self.turns, self._interruptions
+        placed = [timer for timer in timers if turns.has_place(expiry_of(timer))]
+        if (timer := next((x for x in placed if turns.is_next(expiry_of(x))), None)) is not None:
+            return timer
+        waiting = turns.waiting.values()
+        others = [timer for timer in timers if timer not in placed]
+        free = [x for x in others if not any(branches.encloses(x, each.task) for each in waiting)]
+        if (timer := interruptions.next_to_fire(free)) is None:
+            return None
+        end_ms, _ = interruptions.end_of(timer)
+        return timer if all(end_ms < each.end_ms for each in waiting) else None
+
+    def _is_timer_due(self) -> bool:
+        return self._held > 0 and self._due_timer(self._timers()) is not None
+
+    def expire(self, timer: Timer) -> None:
+        """Fire a timer that is over, and release the calls that were held for it."""
+        timer.expire()
+        self._wake_held()
+
+    def _give_up(self, *names: str) -> None:
+        held = (name for each in self._parked.values() if each.is_held for name in each.names)
+        if (error := self._interruptions.give_up(names or list(held))) is not None:
+            self._decision.record(error)
+        self._wake_held()
+
+    def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
+        if any(future.done() for future in self._parked):
+            return True
+        if not is_observed(loop) and introspection.has_other_timers(loop):
+            return True  # in a plain handler's own loop, any timer but ours may be a deadline
+        if self.are_threads_working():
+            return True
+        in_threads = [each.scope for each in self._threads.blocked.copy().values()]
+        family = branches.family_of(roots)
+        passive, nested = self.scopes.divide(family, self._waiting_scopes(), in_threads)
+        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
+        tasks |= roots | self._branches | passive
+        # The thread of a passive task must not also excuse another task's call in an executor.
+        others = sum(self.scopes.branch_of(scope) not in passive for scope in in_threads)
+        return branches.is_working(tasks, self._parked, passive, others)
+
+    def _is_working_within(self, timer: Timer) -> bool:
+        enclosed = {task for task in self._branches if branches.encloses(timer, task)}
+        return branches.is_working(enclosed | {timer.task}, self._parked)
+
+    def _timers(self) -> list[Timer]:
+        """Return the timers around the parked calls, and all that are declared."""
+        parked = sorted(self._parked.values(), key=lambda each: min(each.names))
+        around = self._interruptions.timers_around
+        timers = {timer: None for x in parked for timer in around(min(x.names), x.task)}
+        return [timer for timer in timers | self._interruptions.declared if timer.is_live]
+
+    def _waits(self) -> list[str]:
+        return [name for each in self._parked.values() if not each.is_held for name in each.names]
+
+    def _wake_held(self) -> None:
+        for future, parked in self._parked.items():
+            if parked.is_held and parked.names[0] not in self.turns.waiting:
+                _resolve(future)
+
+    def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
+        deadlines = self._interruptions.queue_deadlines(timers)
+        self.before_suspending()
+        order = self.turns.order
+        if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
+            order.queue_facts()
+        if self._table.collect_facts() and not self._table.is_refused:
+            self.record(self._store_last_facts())
+            return
+        for future in [*roots, *self._parked]:
+            future.cancel("the execution suspends")
+        self._decision.suspend(self._waiting_for([*self._parked_names(), *deadlines]))
+
+    async def _store_last_facts(self) -> None:
+        with suppress(Exception, Suspended):  # the decision or the context has the error
+            await self._table.store_facts(False)
+
+    def _warn_if_held(self, now_s: float) -> None:
+        if self._warn_at_s is None:
+            self._warn_at_s = now_s + _WARN_S
+        elif now_s >= self._warn_at_s:
+            self._warn_at_s = math.inf
+            log.warning(
+                "execution %s waits for %r but cannot suspend, because another of its branches may "
+                "be working, so it stays in this worker's memory. If a library only waits there, "
+                "put it into `with run.scope(name, passive=True):`",
+                self._context.execution_id,
+                self._parked_names()[0],
+            )
+
+    def _suspend_blocking(self, names: list[str]) -> NoReturn:
+        decision = self._decision
+        with self._lock:
+            if (earlier := decision.suspension) is not None and earlier.waiting_for:
+                decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
+            decision.suspend(
+                self._waiting_for(list(dict.fromkeys([*names, *self._parked_names()])))
+            )
+            while self._in_flight and not self._context.is_interrupted:  # those of other threads
+                self._lock.wait(_MAX_CHECK_S)
+        decision.raise_if_made()
+        raise AssertionError("a suspension or an error is recorded")
+
+    def _parked_names(self) -> list[str]:
+        return list({name: None for each in self._waiting() for name in each.names})
+
+    def _waiting_for(self, names: list[str]) -> Suspension:
+        if self._leaving:
+            return self._decision.report(delay_ms=FULL_QUEUE_MS if self._table.is_refused else 0)
+        if self._idleness.is_evicted:
+            return self._decision.report(delay_ms=_EVICTED_MS)
+        if all(name in self._table.stored for name in names):
+            self.on_suspending()
+            return self._decision.report(waiting_for=names)
+        return self._decision.report(delay_ms=FULL_QUEUE_MS)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

@@ -1,1 +1,0 @@
-"""What a task sets for its own function: the errors to retry, and a soft time limit."""

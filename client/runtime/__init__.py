@@ -1,0 +1,1 @@
+"""What belongs to the current process: its logs, Django project and running execution."""

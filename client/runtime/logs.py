@@ -1,0 +1,151 @@
+"""The log format of `timeball server` and `timeball worker`: text or JSON, on standard error.
+
+Messages quote text that users control, such as queue names and a command's output. Neither format
+lets it forge a record: JSON has one object per line, and in text only the first line of a record
+starts in the first column.
+
+A task's record names its job and attempt. Every record keeps the fields of its `extra`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Literal, ParamSpec, get_args
+
+import click
+
+from timeball.client.runtime.running import EXECUTION
+
+P = ParamSpec("P")
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["text", "json"]
+
+STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"asctime"}
+_OWN_NAMES = ("time", "level", "node", "logger", "exception")
+
+
+def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
+    """Add --log-format to a command."""
+    return click.option(
+        "--log-format",
+        type=click.Choice(get_args(LogFormat), case_sensitive=False),
+        default="text",
+        envvar="TIMEBALL_LOG_FORMAT",
+        show_default=True,
+        show_envvar=True,
+        help="Write log records as lines of text, or as one JSON object per line.",
+    )(command)
+
+
+def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:
+    """Send this process's log records and Python warnings to standard error."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter(log_format, node))
+    logging.basicConfig(level=level.upper(), handlers=[handler])
+    logging.captureWarnings(True)
+
+
+def formatter(log_format: LogFormat, node: str | None = None) -> logging.Formatter:
+    """Return the formatter of a log format."""
+    return JsonFormatter(node) if log_format == "json" else TextFormatter(node)
+
+
+def enable_own_loggers() -> None:
+    """Undo what `dictConfig` and `fileConfig` do by default to loggers that they do not name."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == "timeball" and isinstance(logger, logging.Logger):
+            logger.disabled = False
+
+
+def printable(text: str) -> str:
+    """Escape characters that could move a terminal's cursor or break the line."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def extra_of(record: logging.LogRecord) -> dict[str, Any]:
+    """Return the fields that were added to a record, as data that JSON can hold."""
+    return {
+        name: _as_data(value)
+        for key, value in vars(record).items()
+        if key not in STANDARD_FIELDS and (name := str(key)) != "message" and name[:1] != "_"
+    }
+
+
+def _as_data(value: object) -> Any:
+    with suppress(Exception):  # a cycle, NaN, a tuple as a key, or the value's own `__str__`
+        return json.loads(json.dumps(value, default=str, allow_nan=False))
+    with suppress(Exception):
+        return repr(value)
+    return f"<{type(value).__name__}>"
+
+
+def as_pairs(fields: Mapping[str, Any]) -> str:
+    """Return ` [NAME=VALUE ...]`, or nothing. A value is JSON, unless it is a simple word."""
+    pairs = [f"{name}={_as_word(value)}" for name, value in fields.items()]
+    return f" [{' '.join(pairs)}]" if pairs else ""
+
+
+def _as_word(value: object) -> str:
+    is_simple = isinstance(value, str) and re.fullmatch(r"[\w.:/@-]+", value)
+    return str(value) if is_simple else json.dumps(value, ensure_ascii=False)
+
+
+class _Formatter(logging.Formatter):
+    def __init__(self, node: str | None) -> None:
+        super().__init__()
+        self._node = node
+
+    def _time(self, record: logging.LogRecord) -> str:
+        """RFC 3339 in the local time zone, with its UTC offset."""
+        local = datetime.fromtimestamp(record.created, UTC).astimezone()
+        return local.isoformat(timespec="milliseconds")
+
+    def _details(self, record: logging.LogRecord) -> dict[str, Any]:
+        """The attempt that has logged a record, and then `extra`, which cannot replace a field."""
+        fields: dict[str, Any] = {}
+        # The worker's own records name their job in the message.
+        if (run := EXECUTION.get(None)) is not None and not record.name.startswith("timeball."):
+            fields = {"task": run.delivery.task} if run.delivery.task else {}
+            fields |= {"job_id": run.job_id, "execution_id": run.execution_id}
+            fields["attempt"] = run.attempt
+        for name, value in extra_of(record).items():
+            fields[f"extra.{name}" if name in fields or name in _OWN_NAMES else name] = value
+        return fields
+
+    def _traceback(self, record: logging.LogRecord) -> str:
+        return self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
+
+
+class TextFormatter(_Formatter):
+    """`TIME [NODE] LEVEL LOGGER: MESSAGE [NAME=VALUE ...]`, followed by any traceback, indented."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as text."""
+        head = " ".join(filter(None, (self._time(record), self._node, record.levelname)))
+        lines = [f"{head} {record.name}: {record.getMessage()}{as_pairs(self._details(record))}"]
+        lines += [f"  | {line}" for line in self._traceback(record).splitlines()]
+        return "\n".join(map(printable, lines))
+
+
+class JsonFormatter(_Formatter):
+    """One ASCII-only JSON object per record."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as one line of JSON."""
+        fields = {
+            "time": self._time(record),
+            "level": record.levelname.lower(),
+            "node": self._node,
+            "logger": record.name,
+            "message": record.getMessage(),
+            "exception": self._traceback(record) or None,
+        }
+        given = {name: value for name, value in fields.items() if value is not None}
+        return json.dumps(given | self._details(record))

@@ -1,0 +1,120 @@
+"""The named limits of apps and tasks: `App.limit`, and the keys and costs of a task's call."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from timeball.client.api.queues import expect_limit
+from timeball.client.definitions.named_limits import Limit, as_limits, resolve_limits
+from timeball.client.definitions.sensitive import Masker
+from timeball.client.definitions.times import normalized
+from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit
+from timeball.client.messages.validation import validated
+from timeball.client.tasks.arguments import Parameters
+
+_HIDE_KEYS = "declare the limit with sensitive=True, so that only digests of its keys are sent"
+
+
+class LimitMethods:
+    """A base of `App`."""
+
+    name: str
+    _limits: dict[str, tuple[Limit, object]]
+    """Each with the import of the module that declared it."""
+
+    def limit(
+        self,
+        name: str,
+        *,
+        max_concurrency: int | None = None,
+        rate_limit: RateLimit | None = None,
+        sensitive: bool = False,
+    ) -> Limit:
+        """Declare a limit that any tasks and queues can share: ``@app.task(limits=[limit])``.
+
+        It sends nothing itself; the app's workers apply it when they start. Each key of the limit
+        gets this allowance, unless it has been given its own.
+
+        Args:
+            name: The limit's name, which is unique in the cluster.
+            max_concurrency: The most jobs that run at once, across all workers.
+            rate_limit: The most cost that starts in any period. A job costs 1 by default.
+            sensitive: Send each key as its SHA-256 digest, because the keys are secrets.
+
+        Raises:
+            ValueError: A value is invalid, or the app already declares this name differently.
+        """
+        limit = Limit(name, sensitive=sensitive)
+        if max_concurrency is None and rate_limit is None:
+            raise ValueError(f"limit {name!r} needs max_concurrency, rate_limit or both")
+        given = normalized(DeclaredLimit(name, self.name, max_concurrency, rate_limit, sensitive))
+        limit.declaration = validated(given, f"limit {name!r}")
+        origin = sys._getframe(1).f_globals.get("__spec__")
+        old, old_origin = self._limits.get(name, (limit, None))
+        if vars(old) != vars(limit) and not is_reload(origin, old_origin):
+            raise ValueError(f"app {self.name!r} declares limit {name!r} twice: use one call")
+        self._limits[name] = limit, origin
+        expect_limit(name)
+        return limit
+
+
+def is_reload(spec: object, earlier: object) -> bool:
+    """Return whether two `__spec__`s belong to different imports of one module."""
+    return spec is not earlier and getattr(spec, "name", None) == getattr(earlier, "name", None)
+
+
+def check_limits(limits: object, parameters: Parameters, task: str) -> None:
+    """Raise TypeError if a limit names an argument that the task lacks, or would reveal one."""
+    for limit in as_limits(limits):
+        if not isinstance(limit, Limit):
+            continue
+        limit.check_arguments(parameters.signature, task)
+        for name in limit.key_arguments:
+            if name in parameters.sensitive and not limit.sensitive:
+                raise TypeError(
+                    f"task {task!r}: the key of limit {limit.name!r} would show the sensitive "
+                    f"argument {name!r}; {_HIDE_KEYS}"
+                )
+
+
+def limits_of_call(
+    limits: Iterable[Any],
+    parameters: Parameters,
+    sent: Mapping[str, Any],
+    later: Collection[str] = (),
+) -> tuple[LimitUse, ...]:
+    """Return the limits of a call. `later` names the arguments that are other steps' results."""
+    limits = as_limits(limits)
+    named = parameters.signature.parameters.values()
+    defaults = {each.name: each.default for each in named if each.default is not each.empty}
+    arguments = {name: value for name, value in {**defaults, **sent}.items() if name not in later}
+    for limit in limits:
+        for name in set(later).intersection(getattr(limit, "arguments", ())):
+            raise TypeError(
+                f"limit {limit.name!r} uses the argument {name!r}, which is another step's output "
+                "and so not known yet; use with_options(limits=...), or run.acquire in the task"
+            )
+    uses = resolve_limits(limits, arguments)
+    if parameters.sensitive:
+        masker = Masker(parameters.sensitive, arguments)
+        for limit, use in zip(limits, uses, strict=True):
+            if not getattr(limit, "sensitive", False) and masker.mask(use.key) != use.key:
+                raise TypeError(
+                    f"the key of limit {use.name!r} would show a sensitive argument; {_HIDE_KEYS}"
+                )
+    return uses
+
+
+def with_call_limits(
+    options: Mapping[str, Any],
+    parameters: Parameters,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+) -> Mapping[str, Any]:
+    """Return a task's options with the keys and costs of one call."""
+    if not options.get("limits"):
+        return options
+    sent = parameters.bind(args, kwargs or {})
+    return {**options, "limits": limits_of_call(options["limits"], parameters, sent)}

@@ -1,0 +1,1 @@
+"""How an endpoint is declared, and the `ApiCall` that its handler receives."""

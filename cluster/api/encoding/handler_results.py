@@ -1,0 +1,186 @@
+"""What a handler returns, and the request and response headers that Timeball defines.
+
+A preference is optional: the node ignores one that it cannot parse or has no capacity for. Only a
+response that honours a preference has the header `APPLIED`.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from typing import Any, Final
+
+from msgspec import Struct
+from mypy_extensions import mypyc_attr
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import MAX_BODY_BYTES
+from timeball.cluster.http.interface import RequestRules
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.runtime.inline_future import Promise
+
+APPLIED: Final = "Preference-Applied"
+MAX_WAIT_S: Final = 60
+MINIMAL: Final = "return=minimal"
+
+
+class HandlerResult:
+    """A message that has yet to be encoded in the negotiated format, with status and headers."""
+
+    def __init__(
+        self,
+        message: Any,
+        status: int = 200,
+        headers: dict[str, str] | None = None,
+        undelivered: Callable[[], None] | None = None,
+    ) -> None:
+        """`undelivered` is called if the response did not reach the client."""
+        self.message = message
+        self.status = status
+        self.headers = {} if headers is None else headers
+        self.undelivered = undelivered
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Deferred:
+    """What a handler returns if it waits for exactly one promise. It needs no coroutine."""
+
+    def __init__(self, promise: Promise[Any]) -> None:
+        self.promise = promise
+
+    def finish(self) -> HandlerResult:
+        """Run the rest of the handler, once the promise has settled. Raises as a handler does."""
+        raise NotImplementedError
+
+
+Answer = Struct | HandlerResult | Response
+"""What a handler returns. A message alone is a response with status 200."""
+Handler = Callable[[Request], Deferred | Awaitable[Answer]]
+
+
+async def respond(handler: Handler, request: Request) -> HandlerResult | Response:
+    """Run a handler that is a coroutine, as those of reads and administrative writes are."""
+    begun = handler(request)
+    assert not isinstance(begun, Deferred), "the handler must be a coroutine"
+    return as_result(await begun)
+
+
+def as_result(answer: Answer) -> HandlerResult | Response:
+    """Give a message alone its status."""
+    return answer if isinstance(answer, (HandlerResult, Response)) else HandlerResult(answer)
+
+
+AUTHORIZATION: Final = "authorization"
+IDEMPOTENT: Final = "Timeball-Idempotent"
+IDEMPOTENCY_KEY: Final = "idempotency-key"
+REQUEST_ID: Final = "timeball-request-id"
+MAX_REQUEST_ID: Final = 64
+APPLIED_INDEX: Final = "Timeball-Applied-Index"
+HOPS = "Timeball-Hops"
+MAX_KEY: Final = 255
+REQUEST_RULES: Final = RequestRules(
+    max_body_bytes=MAX_BODY_BYTES,
+    single_headers=frozenset(
+        {"content-type", "last-event-id", AUTHORIZATION, IDEMPOTENCY_KEY, REQUEST_ID}
+    ),
+    varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
+)
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')
+"""A structured field string (RFC 8941, section 3.3.3); parameters after it are ignored."""
+_ESCAPED: Final = re.compile(r"\\(.)")
+
+
+def parse_idempotency_key(request: Request, in_body: str | None) -> str:
+    """Return the Idempotency-Key header, quoted or bare, or "". Raises InvalidRequest."""
+    value = request.headers.get(IDEMPOTENCY_KEY)
+    if value is None:
+        return ""
+    if value.startswith('"') and (quoted := _QUOTED.fullmatch(value)) is not None:
+        value = _ESCAPED.sub(r"\1", quoted[1])
+    key = _checked(IDEMPOTENCY_KEY, value, MAX_KEY)
+    if in_body not in (None, key):
+        detail = "differs from the Idempotency-Key header: send only one of them"
+        raise InvalidRequest.at("idempotency_key", detail)
+    return key
+
+
+def _checked(name: str, value: str, max_length: int) -> str:
+    if not 1 <= len(value) <= max_length:
+        raise InvalidRequest.at(name, f"expected 1 to {max_length} characters")
+    if not value.isprintable():  # what is not UTF-8 arrives as lone surrogates, not printable
+        raise InvalidRequest.at(name, "expected printable characters, in UTF-8")
+    return value
+
+
+def parse_request_id(request: Request, field: str | None = None) -> str:
+    """Return the request id, or "" if there is none. Raises InvalidRequest.
+
+    An id in the body (`field`) takes precedence, because a follower adds its own header to a claim
+    without reading the body. The header is validated anyway.
+    """
+    value = request.headers.get(REQUEST_ID)
+    header = "" if value is None else _checked(REQUEST_ID, value, MAX_REQUEST_ID)
+    return field or header
+
+
+# --- the Prefer header (RFC 7240) --------------------------------------------------------------
+
+
+def preferred_wait_s(prefer: str) -> int:
+    """Return the wait that the client requests, at most `MAX_WAIT_S`; 0 if absent or invalid."""
+    return min(_number(_preferred(prefer, "wait")), MAX_WAIT_S)
+
+
+def prefers_minimal(request: Request) -> bool:
+    """Return whether the client wants a batch response to list only the items that failed."""
+    prefer = request.headers.get("prefer")
+    return prefer is not None and _preferred(prefer, "return") == "minimal"
+
+
+def prefers_masking(request: Request) -> bool:
+    """Return whether the client of a single job does without its sensitive arguments."""
+    return _preferred(request.headers.get("prefer", ""), "sensitive") == "masked"
+
+
+def prefers_deferring(request: Request) -> bool:
+    """Return whether the client of a replay by filter replays the debounced letters itself."""
+    return _preferred(request.headers.get("prefer", ""), "debounced") == "deferred"
+
+
+class ClaimPreferences:
+    """What a worker asks for in a claim; see `ClaimRequest`."""
+
+    def __init__(self, prefer: str) -> None:
+        self.prefetch: Final = _preferred(prefer, "lease") == "reserved"
+        self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
+        self.share: Final = _number(_preferred(prefer, "share"))
+        self.loads_values: Final = _preferred(prefer, "values") == "stored"
+        self.batches: Final = _preferred(prefer, "batches") == "whole"
+        self.code: Final = _preferred(prefer, "code")[:32]
+
+
+@lru_cache(maxsize=64)
+def claim_preferences(prefer: str) -> ClaimPreferences:
+    """Parse the header of a claim or of another request of a worker."""
+    return ClaimPreferences(prefer)
+
+
+def loads_values(request: Request) -> bool:
+    """Return whether the client accepts references to the object store."""
+    return claim_preferences(request.headers.get("prefer", "")).loads_values
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
+
+
+def _preferred(prefer: str, wanted: str) -> str:
+    """Return a preference's value, or "" if it has none. If repeated, the first one counts."""
+    for preference in prefer.split(","):
+        name, _, value = preference.partition(";")[0].partition("=")
+        if name.strip().lower() == wanted:
+            return value.strip().strip('"')
+    return ""

@@ -1,0 +1,110 @@
+"""The endpoints of the reconciler: check and apply for files, and declare for code."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.parsing.job_changes import require_name_prefix
+from timeball.cluster.api.parsing.repeated_steps import require_unique_names
+from timeball.cluster.api.writes.declarations.code import CodeReconciler, Step
+from timeball.cluster.api.writes.declarations.reconcile import Reconciler
+from timeball.cluster.api.writes.declarations.unapplied import reports_unapplied
+from timeball.cluster.state.schema import feature_levels
+
+endpoints = Endpoints("timetables")
+
+
+@endpoints.post(
+    "/v1/schedules/check",
+    summary="Find out what putting up to 1,000 named jobs would do",
+    permission=permissions.SUBMIT,
+    kind="read",
+    body=messages.ScheduleCheck,
+    replies={200: Reply(messages.ScheduleChecked, "One result per job, in order.")},
+)
+async def check_schedules(call: ApiCall) -> messages.ScheduleChecked:
+    """Predict each put, regardless of who owns its job."""
+    body: messages.ScheduleCheck = call.body()
+    for named in body.jobs:
+        call.require_access(named.job.queue)
+    await call.wait_until_fresh()
+    applied_index, reconciler = call.services.applied_index, Reconciler(call, body.reserved)
+    results = [(await reconciler.plan(named)).checked for named in body.jobs]
+    return messages.ScheduleChecked(results, applied_index)
+
+
+@endpoints.post(
+    "/v1/schedules/apply",
+    summary="Put up to 1,000 named jobs, and prune the other jobs of an owner",
+    permission=permissions.SUBMIT,
+    body=messages.ScheduleApply,
+    replies={200: Reply(messages.SchedulesApplied, "What happened to each job.")},
+)
+async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
+    """Reconcile the jobs of a schedule file or a crontab, or a part of them."""
+    body: messages.ScheduleApply = call.body()
+    _check_jobs(call, body.jobs)
+    if any(named.job.steps for named in body.jobs):
+        require_unique_names(call)
+    if body.prune is not None:
+        call.require_access(body.prune.queue)
+        if not call.may(permissions.READ):
+            raise PermissionDenied("`prune` lists jobs, so it also needs the role `read`")
+    if body.jobs and not body.dry_run:
+        call.services.require_capacity()
+    await call.services.confirm_current()
+    return await Reconciler(call, body.reserved).apply(body)
+
+
+@endpoints.post(
+    "/v1/schedules/declare",
+    summary="Declare the recurring jobs of a program's code",
+    permission=permissions.WORK_OR_SUBMIT,
+    body=messages.ScheduleDeclaration,
+    replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
+    problems=(NotFound, Conflict),
+)
+@reports_unapplied(lambda body: {x.name: ("schedule", x.name, x.job.queue) for x in body.jobs})
+async def declare_schedules(
+    call: ApiCall, body: messages.ScheduleDeclaration
+) -> messages.SchedulesDeclared:
+    """Plan every job before changing any, so that an invalid one leaves all unchanged."""
+    services = call.services
+    _check_jobs(call, body.jobs)
+    for declared in body.jobs:
+        require_name_prefix(call, declared.name, declared.job.queue)
+    if (body.force or body.prune or body.submit) and not call.may(permissions.SUBMIT):
+        raise PermissionDenied(
+            "`force`, `prune` and `submit` need an API key with the role `submit`"
+        )
+    services.require_level(feature_levels.DECLARATIONS, "declaring jobs in code")
+    await services.confirm_current()
+    services.declaration_holds.enter(services.replica.term)
+    reconciler = CodeReconciler(call, body)
+    await reconciler.find_submitted()
+    steps: list[Step] = []
+    for index, declared in enumerate(body.jobs):
+        await services.time_slice.begin()
+        steps.append(reconciler.plan(declared, f"jobs[{index}].job."))
+    for module in dict.fromkeys(body.modules):
+        await services.time_slice.begin()
+        steps += reconciler.plan_undeclared(module)
+    results = [await reconciler.apply(step) for step in steps]
+    if body.submit:
+        for index, declared in enumerate(body.jobs):
+            results[index] = reconciler.with_job(results[index], declared.job.queue)
+    return messages.SchedulesDeclared(results)
+
+
+def _check_jobs(call: ApiCall, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
+    seen: set[str] = set()
+    for index, named in enumerate(jobs):
+        call.require_access(named.job.queue)
+        if named.name in seen:
+            raise InvalidRequest.at(f"jobs[{index}].name", f"{named.name!r} is declared twice")
+        seen.add(named.name)

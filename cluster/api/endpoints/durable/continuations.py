@@ -1,0 +1,142 @@
+"""The endpoint that continues an ended execution as a new job."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, QueueDraining, Unavailable
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.endpoints.triggers import copy_of, edited_payload
+from timeball.cluster.api.errors.rejections import BEYOND_LIMITS, conflict_at, refusal_error
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.history.continuations import continued_table
+from timeball.cluster.history.letter_records import exclusive_letters, staged
+from timeball.cluster.state.model.records import Execution, definition_of, options_of, payload_of
+from timeball.cluster.state.model.sizes import Usage
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import Pin
+from timeball.cluster.state.schema.operations import ContinueExecution
+from timeball.cluster.state.schema.results import ChangeStatus, Continued
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.wire.ids import encode_execution_id, execution_state
+
+endpoints = Endpoints("durable tasks")
+
+_MAY_BE_EDITED: Final = (
+    "the new job gets the schedule's current arguments, and the schedule has been edited: if that"
+    " was after this run, cancel the new job, because its checkpoints were made with the old ones"
+)
+_MAX_READS: Final = 3
+
+
+@endpoints.post(
+    "/v1/executions/{execution_id}/continue",
+    summary="Submit a new job that has the checkpoints of an ended execution",
+    permission=permissions.OPERATE_OR_SUBMIT,
+    idempotent=True,
+    body=messages.ContinueRequest,
+    body_required=False,
+    replies={200: Reply(messages.JobCreated, "The new job, which is due immediately.")},
+    problems=(Conflict, QueueDraining, LIMIT_REACHED),
+)
+async def continue_execution(call: ApiCall) -> messages.JobCreated:
+    services = call.services
+    body: messages.ContinueRequest = call.body()
+    services.require_level(feature_levels.CONTINUATIONS, "continuing an execution")
+    write = Write(call, Continued)
+
+    async def attempt() -> Continued:
+        services.require_capacity()
+        for _ in range(_MAX_READS):
+            async with exclusive_letters(services):  # only one record can be staged
+                result = await _propose(call, body, write)
+            if result.status is not ChangeStatus.OUTDATED:
+                return result
+        raise Unavailable("the execution's children changed while it was being copied: try again")
+
+    result = await write.run(attempt)
+    if result.status is not ChangeStatus.CHANGED:
+        raise InvalidRequest.at("body", BEYOND_LIMITS)
+    execution_id = encode_execution_id(str(result.job), result.nominal_ms)
+    warnings = write.context.splitlines()
+    return messages.JobCreated("created", str(result.job), execution_id, warnings=warnings)
+
+
+async def _propose(
+    call: ApiCall, body: messages.ContinueRequest, write: Write[Continued]
+) -> Continued:
+    services = call.services
+    ended = await _find_original(call)
+    first_dropped = _checkpoint_named(call, ended, body.from_checkpoint or "")
+    job, options = ended.job, options_of(ended)
+    call.require_limits_of(job, options)
+    payload = edited_payload(job, payload_of(ended), messages.RerunRequest())
+    copy = copy_of(call, job, options, payload)
+    new = JobParser(call).build(copy, "").job
+    await services.time_slice.wait_for_turn()
+    record = await continued_table(call, ended, first_dropped)
+    table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
+    if job.recurrence is not None and job.version > 1 and definition_of(ended) is job:
+        call.warnings += (_MAY_BE_EDITED,)
+    write.context = "\n".join(call.warnings)
+    # Staging a large table in vain would fill the log.
+    if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
+        raise refusal_error(services.state, WorkflowResult(no_room), [job.queue])
+    result = await write.propose(ContinueExecution(new, await staged(call, table)))
+    if result.status not in (ChangeStatus.CHANGED, ChangeStatus.OUTDATED, ChangeStatus.INVALID):
+        refusal = WorkflowResult(result.status, subject=result.subject)
+        raise refusal_error(services.state, refusal, [job.queue])
+    return result
+
+
+def _pin_of(ended: Execution, version: str | None) -> Pin | None:
+    """Another version may not understand the checkpoints, so only the caller can choose one."""
+    app = ended.job.options.pin
+    if version is None:
+        return Pin(ended.version) if ended.version else None
+    if not app:
+        raise conflict_at("version", f"job {ended.job.id} is not pinned: leave out the version")
+    name = f"{app}@{version.removeprefix(f'{app}@')}"
+    if not messages.is_version(name):  # no worker could have it
+        raise InvalidRequest.at("version", f"expected a version, or {messages.VERSION_RULE}")
+    return Pin(name)
+
+
+async def _find_original(call: ApiCall) -> Execution:
+    text = call.request.parameters["execution_id"]
+    ended = await require_execution(call, text)
+    if ended.job.options.workflow is not None:
+        raise Conflict(f"execution {text} runs a workflow: retry that workflow")
+    if ended.is_paused:
+        raise Conflict(f"execution {text} is paused: resume it, or cancel it")
+    if ended.state not in TERMINAL:
+        state = execution_state(ended)
+        raise Conflict(f"execution {text} has not ended ({state}): wait for it, or cancel it")
+    return ended
+
+
+def _checkpoint_named(call: ApiCall, ended: Execution, name: str) -> str:
+    """The name of a `run.timeout` stands for its deadline, so its block gets a new limit."""
+    stored = () if ended.table is None else ended.table.checkpoints
+    if not name or name in stored:
+        return name
+    key = messages.time_limit_key(name)
+    if messages.DEADLINE_PREFIX + key in stored:
+        return messages.DEADLINE_PREFIX + key
+    text = call.request.parameters["execution_id"]
+    detail = f"execution {text} has no checkpoint {name!r}: list its checkpoints"
+    if messages.ENDED_PREFIX + key in stored:
+        detail = (
+            f"the block of the time limit {name!r} has finished in time, so its beginning is not"
+            " stored: name the first checkpoint inside the block, which then gets a new limit"
+        )
+    raise conflict_at("from_checkpoint", detail)

@@ -1,0 +1,126 @@
+"""Endpoints that send a request to a durable execution, and wait for its reply."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound, QueueDraining
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import (
+    LIMIT_REACHED,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+    prefer,
+)
+from timeball.cluster.api.encoding.handler_results import APPLIED, HandlerResult, preferred_wait_s
+from timeball.cluster.api.encoding.payloads import render_result
+from timeball.cluster.api.endpoints.durable.outside import deliver
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.requests import status_of
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.requests import RequestStatus
+from timeball.cluster.wire.ids import encode_execution_id, execution_state
+from timeball.cluster.wire.query import Parameter
+
+endpoints = Endpoints("durable tasks")
+
+_WAIT: Final = prefer("`wait=SECONDS` (at most 60): respond with the outcome, or after that long.")
+_OUTCOME: Final = Reply(messages.RequestView, "The request's outcome, which may be `pending`.")
+_STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
+    RequestStatus.PENDING: "pending",
+    RequestStatus.REPLIED: "replied",
+    RequestStatus.REJECTED: "rejected",
+    RequestStatus.UNANSWERED: "unanswered",
+    RequestStatus.EXPIRED: "expired",
+}
+
+
+@endpoints.post(
+    "/v1/requests",
+    summary="Send a request to an execution, and wait for its reply",
+    permission=permissions.SUBMIT,
+    audit="operators",
+    body=messages.NewMessage,
+    parameters=(REQUEST_ID_HEADER, _WAIT),  # the message id identifies a repeat
+    replies={200: _OUTCOME},
+    problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
+)
+async def send_request(call: ApiCall) -> HandlerResult:
+    body: messages.NewMessage = call.body()
+    call.services.require_level(feature_levels.REQUESTS, "a request")
+    sent = await deliver(call, body, is_request=True)
+    return await _outcome(call, sent.execution_id, sent.message_id, duplicate=sent.duplicate)
+
+
+@endpoints.get(
+    "/v1/executions/{execution_id}/reply",
+    summary="Get the reply to a request",
+    permission=permissions.READ_OR_SUBMIT,
+    parameters=(
+        Parameter("message_id", messages.MessageId, "The id of the request.", required=True),
+        _WAIT,
+    ),
+    replies={200: _OUTCOME},
+)
+async def get_reply(call: ApiCall) -> HandlerResult:
+    execution_id, message_id = call.request.parameters["execution_id"], call.query.get("message_id")
+    await call.wait_until_fresh()
+    if not message_id:
+        await require_execution(call, execution_id)
+        raise InvalidRequest.at("message_id", "required: the id of the request")
+    execution = call.services.state.execution(*call.identity(execution_id))
+    if execution is None or status_of(execution, message_id) is RequestStatus.EXPIRED:
+        await call.services.confirm_current()  # this node may not have the request yet
+    return await _outcome(call, execution_id, message_id, duplicate=False)
+
+
+async def _outcome(
+    call: ApiCall, execution_id: str, message_id: str, *, duplicate: bool
+) -> HandlerResult:
+    waiters, clock = call.services.completion_waiters, asyncio.get_running_loop().time
+    execution = await require_execution(call, execution_id)
+    headers: dict[str, str] = {}
+    wait_s = preferred_wait_s(call.request.headers.get("prefer", ""))
+    if wait_s and waiters.has_capacity:
+        call.request.long_poll, headers[APPLIED], by_s = True, f"wait={wait_s}", clock() + wait_s
+        while status_of(execution, message_id) is RequestStatus.PENDING and not waiters.closed:
+            if (left_s := by_s - clock()) < 0.001:
+                break
+            await waiters.wait_for_reply(execution, message_id, left_s)
+            execution = await require_execution(call, execution_id)
+    return HandlerResult(_render(call, execution, message_id, duplicate), headers=headers)
+
+
+def _render(
+    call: ApiCall, execution: Execution, message_id: str, duplicate: bool
+) -> messages.RequestView:
+    status = status_of(execution, message_id)
+    reply = None if execution.table is None else execution.table.reply_to(message_id)
+    result = types = error = None
+    if reply is not None and status is RequestStatus.REPLIED:
+        result, types = render_result(reply.value, call.request.response_format)
+    elif reply is not None and status is RequestStatus.REJECTED:
+        error = msgspec.msgpack.decode(reply.value, type=messages.ReplyError)
+    elif status is RequestStatus.UNANSWERED and execution.state is ExecutionState.DEAD:
+        last, limit = execution.latest.error, messages.MAX_REPLY_ERROR_CHARS
+        if last is not None:
+            error = messages.ReplyError(last.error_type[:limit], last.message[:limit])
+    return messages.RequestView(
+        execution_id=encode_execution_id(str(execution.job.id), execution.nominal_ms),
+        message_id=message_id,
+        status=_STATUS_NAMES[status],
+        state=execution_state(execution),
+        queue=execution.job.queue,
+        result=result,
+        result_types=types,
+        error=error,
+        duplicate=duplicate,
+        applied_index=call.services.applied_index,
+    )

@@ -1,0 +1,1 @@
+"""Turns exceptions and rejected operations into error responses."""

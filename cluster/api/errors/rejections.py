@@ -1,0 +1,312 @@
+"""Errors for operations on jobs and workflows that the state machine rejected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from timeball.client.errors import (
+    Conflict,
+    DuplicateJob,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    Overloaded,
+    PreconditionFailed,
+    QueueDraining,
+    TimeballError,
+    TooLarge,
+    Unavailable,
+)
+from timeball.client.messages import FieldError, clip
+from timeball.cluster.api.errors.problems import RETRY_MS, cluster_full
+from timeball.cluster.http.messages import Request
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import feature_levels, workflows
+from timeball.cluster.state.schema.bounds import max_queues
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.results import NO_ROOM, Changed, ChangeStatus
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.wire.ids import id_hint
+
+MAX_ID_SHOWN = 64
+"""How much of an execution id a response repeats; no real id is longer."""
+
+BEYOND_LIMITS = "a value exceeds one of the cluster's limits"
+_NO_ROOM = {
+    ChangeStatus.FULL: (
+        "the cluster has reached its limit of pending executions (`max_pending`) or of queues that"
+        " hold jobs: let workers catch up, raise `max_pending`, or use an existing queue"
+    ),
+    ChangeStatus.NO_MEMORY: (
+        "the cluster's memory budget has no room for new work: let jobs finish, cancel some,"
+        " or give the nodes more memory"
+    ),
+    ChangeStatus.OVER_QUOTA: (
+        "{} has reached its quota (its `max_pending` or `max_bytes`): let jobs finish,"
+        " cancel some, or raise the quota"
+    ),
+    ChangeStatus.OVER_PENDING_SHARE: (
+        "{} has reached its share of the cluster's limit of pending executions"
+        " (`max_pending`), and the rest is kept for other queues: let workers catch up, cancel"
+        " jobs, or raise `max_pending`"
+    ),
+    ChangeStatus.OVER_MEMORY_SHARE: (
+        "{} has reached its share of the cluster's memory budget, and the rest is kept for"
+        " other queues: let jobs finish, cancel some, or give the nodes more memory"
+    ),
+}
+MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
+_DRAINING = "this queue is draining: it accepts no new jobs until it is resumed"
+KEYS_FULL = (
+    "the cluster has reached its limit of idempotency keys that are held until their job ends: let"
+    " jobs finish, or raise `idempotency_keys_held`"
+)
+
+
+def create_error(
+    services: Services, rejected: Created, prefix: str, over: InvalidRequest | None
+) -> TimeballError:
+    """Return the error for a job that was not created.
+
+    `prefix` precedes its field names. `over` is the error to use if its schedule had ended.
+    """
+    key = f"{prefix}idempotency_key"
+    match rejected.status:
+        case CreateStatus.KEY_REUSED:
+            return _reused(key, "a different job", "key", rejected.holder)
+        case CreateStatus.REJECTED:
+            detail = f"already used for job {rejected.job}"
+            errors = [FieldError(field=key, detail=detail)]
+            return DuplicateJob(f"{key}: {detail}", errors=errors, job_id=str(rejected.job))
+        case CreateStatus.FULL:
+            return no_capacity(services.state)
+        case CreateStatus.DRAINING:
+            return QueueDraining.at(f"{prefix}queue", _DRAINING)
+        case CreateStatus.KEYS_FULL:
+            return cluster_full(KEYS_FULL)
+        case CreateStatus.TOO_MANY_REQUIREMENTS:
+            return too_many_requirements(prefix)
+        case CreateStatus.INVALID:
+            return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
+        case status:
+            return no_room(ChangeStatus[status.name], rejected.queue)
+
+
+def change_error(
+    changed: Changed, request: Request, job: Job | None, queue: str = ""
+) -> TimeballError:
+    """Return the error for a rejected change of `job`, or for a rejected put into `queue`."""
+    match changed.status:
+        case ChangeStatus.UNKNOWN:
+            return no_such_job(request)
+        case ChangeStatus.OTHER_VERSION:
+            return version_mismatch(request, changed.version)
+        case ChangeStatus.ENDED:
+            return job_ended(request)
+        case ChangeStatus.BEGUN:
+            return conflict_at(
+                "schedule", f"{_job(request)} has already started: cancel it and create a new job"
+            )
+        case ChangeStatus.NOT_RECURRING:
+            return not_recurring(request)
+        case ChangeStatus.RECURRING:
+            return conflict_at(
+                "schedule",
+                f"{_job(request)} is recurring: its schedule must be `every`, `cron` or `union`",
+            )
+        case ChangeStatus.FIXED:
+            return _immutable_fields(job)
+        case status if status in NO_ROOM:
+            return no_room(status, queue if job is None else job.queue)
+        case ChangeStatus.DRAINING:
+            return QueueDraining.at("queue", _DRAINING)
+        case ChangeStatus.TOO_MANY_REQUIREMENTS:
+            return too_many_requirements("")
+        case status:
+            assert status is ChangeStatus.INVALID, status
+            return InvalidRequest.at("body", BEYOND_LIMITS)
+
+
+def no_room(status: ChangeStatus, queue: str = "") -> Overloaded:
+    """Return the error for work in one queue that was refused with one of `NO_ROOM`."""
+    return cluster_full(_NO_ROOM[status].format(f"queue {queue!r}" if queue else "the queue"))
+
+
+def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[str]) -> Overloaded:
+    """Like `no_room`, for work in several queues. The result does not say which one is full."""
+    names = sorted(set(queues))
+    if status is ChangeStatus.OVER_QUOTA:
+        settings = {name: one.settings for name in names if (one := state.configured.get(name))}
+        names = [name for name, one in settings.items() if one.max_pending or one.max_bytes]
+    if len(names) < 2:
+        return no_room(status, *names)
+    return cluster_full(_NO_ROOM[status].format(f"one of the queues {', '.join(map(repr, names))}"))
+
+
+def no_capacity(state: StateMachine) -> Overloaded:
+    """Return the error for a create that hit the queue limit or `max_pending`, naming which."""
+    queue_limit, max_pending = max_queues(state.level), state.settings.max_pending
+    if len(state.queues) >= queue_limit and state.backlog < max_pending:
+        return cluster_full(
+            f"the cluster has reached its limit of {queue_limit:,} queues that hold jobs: use an"
+            " existing queue, with a `partition_key` for each tenant"
+        )
+    return cluster_full(
+        f"the cluster has reached its limit of {max_pending:,} pending executions: let workers"
+        " catch up, cancel jobs, or raise `max_pending`"
+    )
+
+
+def too_many_requirements(prefix: str) -> Overloaded:
+    """Return the error for a queue whose jobs require too many different sets of tags."""
+    field = f"{prefix}requires"
+    detail = (
+        "this queue has reached its limit of different sets of required tags: reuse one of them,"
+        " or spread the jobs over several queues"
+    )
+    error = cluster_full(f"{field}: {detail}")
+    error.errors.append(FieldError(field=field, detail=detail))
+    return error
+
+
+def request_id_reused(first_job: int = 0) -> InvalidRequest:
+    """Return the error for a request id that belongs to a different create, trigger or claim."""
+    return _reused("request_id", "a different request", "id", first_job)
+
+
+def _reused(field: str, what: str, kind: str, job: int) -> InvalidRequest:
+    """The caller may see the job: a limited API key has its own request ids and keys."""
+    named = f" (job {job})" if job else ""
+    error = KeyReused.at(field, f"already used for {what}{named}: use a new {kind}")
+    error.job_id = str(job or "")
+    return error
+
+
+def not_recurring(request: Request) -> TimeballError:
+    """Return the error for a request that needs a recurring job, but names a one-shot job."""
+    if request.method in ("PATCH", "PUT"):
+        detail = f"{_job(request)} runs once: its schedule must be `at` or `after`"
+        return conflict_at("schedule", detail)
+    return conflict_at("job_id", f"{_job(request)} runs once; this request needs a recurring job")
+
+
+def no_such_job(request: Request) -> NotFound:
+    """Return the error for a job id or name in the path that matches no job."""
+    field = "job_id" if "job_id" in request.parameters else "name"
+    text = request.parameters[field]
+    return NotFound.at(field, f"no job {clip(text, 80)!r}; {id_hint(text, MAY_BE_GONE)}")
+
+
+def no_such_execution(text: str) -> NotFound:
+    """Return the error for an execution id that matches no execution."""
+    hint = id_hint(text, MAY_BE_GONE)
+    return NotFound.at("execution_id", f"no execution {clip(text, MAX_ID_SHOWN)!r}; {hint}")
+
+
+def version_mismatch(request: Request, version: int) -> PreconditionFailed:
+    """Return the error for an `If-Match` that does not match the job's `version`."""
+    return PreconditionFailed(f"{_job(request)} is at version {version}: read it again and retry")
+
+
+def job_ended(request: Request) -> Conflict:
+    """Return the error for a change to a job that has completed or was cancelled."""
+    return Conflict(f"{_job(request)} has ended: create a new job")
+
+
+def conflict_at(field: str, detail: str) -> Conflict:
+    """Return a conflict that is caused by one field of the request."""
+    return Conflict.at(field, detail)
+
+
+def _job(request: Request) -> str:
+    parameters = request.parameters
+    return f"job {parameters.get('job_id') or repr(parameters.get('name'))}"
+
+
+def _immutable_fields(job: Job | None) -> Conflict:
+    rule = (
+        "a job's queue, partition key and concurrency key cannot be changed: cancel the job and"
+        " create it again"
+    )
+    if job is None:
+        return Conflict(rule)
+    keys = f"{job.partition_key!r} and {job.options.concurrency_key!r}"
+    return conflict_at("queue", f"{rule}; job {job.id} is in {job.queue!r}, with {keys}")
+
+
+# --- workflows ---------------------------------------------------------------------------------
+
+
+def require_workflows(services: Services) -> None:
+    """Raise while the cluster's feature level has no workflows."""
+    services.require_level(feature_levels.WORKFLOWS, "a workflow or a follow-up")
+
+
+def no_such_workflow(text: str) -> NotFound:
+    """Return the error for a workflow id that matches no workflow."""
+    return NotFound.at(
+        "workflow_id", f"no workflow {clip(text, 80)!r}; {id_hint(text, MAY_BE_GONE)}"
+    )
+
+
+def refusal_error(
+    state: StateMachine, result: WorkflowResult, queues: Iterable[str]
+) -> TimeballError:
+    """Return the error for jobs or steps in `queues` that were not created."""
+    subject = result.subject
+    match result.status:
+        case ChangeStatus.TAKEN:
+            return KeyReused.at("idempotency_key", f"{subject!r} is already in use: use a new key")
+        case ChangeStatus.DRAINING:
+            detail = f"queue {subject!r} is draining: it accepts no new jobs until it is resumed"
+            return QueueDraining.at("queue", detail)
+        case ChangeStatus.TOO_MANY_REQUIREMENTS:
+            return too_many_requirements(f"queue {subject!r}: ")
+        case ChangeStatus.FULL:
+            return _no_workflow_capacity(state, subject)
+        case status if status in NO_ROOM:
+            return no_room_among(state, status, queues)
+        case _:
+            return _over_limit(subject)
+
+
+def _no_workflow_capacity(state: StateMachine, limit: str) -> TimeballError:
+    if limit == workflows.DRAFT:
+        return Unavailable(
+            "the upload of the steps was interrupted, and nothing was created: retry the request",
+            retry_after_ms=RETRY_MS,
+        )
+    if limit == workflows.KEYS:
+        return cluster_full(KEYS_FULL)
+    if limit == workflows.QUEUES:
+        return cluster_full(
+            f"the cluster has reached its limit of {max_queues(state.level):,} queues that hold"
+            " jobs: use existing queues"
+        )
+    return cluster_full(
+        f"this would exceed the cluster's limit of {state.settings.max_pending:,} pending"
+        " executions and steps of running workflows: let workers catch up, or raise `max_pending`"
+    )
+
+
+def _over_limit(limit: str) -> TimeballError:
+    if limit == workflows.DEPTH:
+        return TooLarge.at(
+            "steps",
+            f"added steps nest at most {workflows.MAX_DEPTH} deep: continue with follow-up `jobs`",
+        )
+    if limit == workflows.SIZE:
+        return TooLarge.at(
+            "steps",
+            f"a workflow has at most {workflows.MAX_WORKFLOW_STEPS:,} steps,"
+            f" {workflows.MAX_WORKFLOW_EDGES:,} links and {workflows.MAX_WORKFLOW_QUEUES} queues:"
+            " give each step more work, or use follow-up `jobs`",
+        )
+    return InvalidRequest.at("body", BEYOND_LIMITS)
+
+
+def require_durable_tasks(services: Services) -> None:
+    """Raise while the cluster's feature level has no durable tasks."""
+    services.require_level(feature_levels.DURABLE_TASKS, "a durable task")

@@ -1,1 +1,0 @@
-"""Forwards requests from a follower to the leader."""

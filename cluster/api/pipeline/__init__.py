@@ -1,0 +1,1 @@
+"""The path of every request: routing, then its handler or forwarding to the leader."""

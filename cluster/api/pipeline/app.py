@@ -1,0 +1,532 @@
+"""The request pipeline: check the origin, route, authorize, negotiate, handle or forward, render.
+
+Handlers raise exceptions, and this is the only place where one becomes a problem document.
+Deferred handlers whose promises settle in one loop iteration are finished together in the next.
+
+A read whose response proves large needs a turn in the pool of responses. If it has to wait, the
+response is discarded and the read is repeated in its turn, so a waiting read holds no memory.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final, cast
+
+from timeball.client.errors import (
+    InvalidRequest,
+    NotAcceptable,
+    Overloaded,
+    TimeballError,
+    TooLarge,
+    Unavailable,
+    UnsupportedMediaType,
+)
+from timeball.cluster.api.auth.origins import OriginPolicy, grant, preflight_response
+from timeball.cluster.api.auth.permissions import Permission, Principal
+from timeball.cluster.api.auth.revocation import OpenRequests
+from timeball.cluster.api.encoding.codec import (
+    CONTENT_TYPES,
+    body_format,
+    negotiate,
+    response_format,
+)
+from timeball.cluster.api.encoding.handler_results import (
+    APPLIED_INDEX,
+    HOPS,
+    REQUEST_RULES,
+    Answer,
+    Deferred,
+    HandlerResult,
+    as_result,
+    respond,
+)
+from timeball.cluster.api.encoding.payloads import StoredValue
+from timeball.cluster.api.encoding.responses import ResponseEncoder
+from timeball.cluster.api.errors.problems import (
+    ELECTION_MS,
+    RETRY_MS,
+    as_timeball_error,
+    problem_response,
+)
+from timeball.cluster.api.pipeline.forwarder import Forwarder
+from timeball.cluster.api.pipeline.router import Route, Router
+from timeball.cluster.dispatch.interfaces import NotServing
+from timeball.cluster.http.buffers import LARGE_BYTES, BufferPool
+from timeball.cluster.http.interface import (
+    Application,
+    HttpError,
+    PendingResponse,
+    RequestRules,
+    no_memory_error,
+)
+from timeball.cluster.http.messages import Format, Request, Response
+from timeball.cluster.raft.errors import DiskFull, NotLeader
+from timeball.cluster.runtime.eager_task import EagerTask
+from timeball.cluster.runtime.inline_future import Watcher
+
+LEADER: Final = "Timeball-Leader"
+"""Names the leader in a forwarded response, so that the client can write to it directly."""
+RENDER_BATCH_BYTES: Final = 16_384
+"""How much is rendered before any of it is written. Alternating between the two evicts each from
+the CPU caches; a larger batch would delay its first response."""
+
+
+BeforeHandler = Callable[[Permission | None, Request], Awaitable[None] | None]
+
+
+class _MustWait(Exception):
+    """Discards a large response to a read that has to wait for its turn."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class GroupAccess:
+    """One Raft group, as the pipeline sees it."""
+
+    serving: Callable[[], bool]
+    """Whether this node is the group's active leader."""
+    has_space: Callable[[], bool]
+    """Whether this node has enough free disk space to lead."""
+    applied_index: Callable[[], int]
+    forwarder: Forwarder
+
+    def position(self) -> str:
+        """Return the value of the applied-index header.
+
+        Errors carry it too: what this node does not find may exist at a later index.
+        """
+        return str(self.applied_index())
+
+    async def forward(self, route: Route, request: Request) -> Response:
+        """Return the leader's response, or raise the error to respond with."""
+        if HOPS.lower() in request.headers:
+            raise Unavailable(
+                "the request was forwarded to a node that is not the leader; retry",
+                retry_after_ms=ELECTION_MS,
+                leader=self.forwarder.leader_url() or "",
+            )
+        if route.write and self.forwarder.leader_url() is None and not self.has_space():
+            raise DiskFull("this node is low on disk space and no other node is the leader")
+        response = await self.forwarder.forward(request, write=route.write)
+        if leader := self.forwarder.leader_url():
+            response.headers[LEADER] = leader
+        return response
+
+
+class ApiApplication(Application):
+    """The REST API of one node, without sockets."""
+
+    def __init__(
+        self,
+        routes: Iterable[Route],
+        group: GroupAccess,
+        *,
+        before_handler: BeforeHandler | None = None,
+        origins: OriginPolicy | None = None,
+        responses: BufferPool | None = None,
+    ) -> None:
+        """`before_handler` runs before a request is handled or forwarded.
+
+        It rejects the request by raising, and may set `request.principal`. If it has to wait
+        before it can decide, it returns an awaitable that does either.
+        """
+        self.router = Router(routes)
+        self.group: Final = group
+        self._origins = origins or OriginPolicy()
+        self._checks_host: bool = self._origins.checks_host
+        self._before_handler = before_handler
+        self._settled: list[RequestTask] = []
+        self.responses: Final = responses or BufferPool()
+        self.encoder: Final = ResponseEncoder()
+        self.open_requests: Final = OpenRequests()
+        self.response_counts: dict[tuple[str, str, int], int] = {}
+        """Responses sent, by method, route pattern and status."""
+
+    async def handle(self, request: Request) -> Response:
+        """Respond to a request from within this process. Raises only CancelledError."""
+        task = self.prepare(request)
+        task.begin()
+        response = await task.wait()
+        if response is None:
+            raise asyncio.CancelledError
+        return response
+
+    # --- called by the HTTP server -----------------------------------------------------------
+
+    def request_rules(self) -> RequestRules:
+        """Return the rules for parsing requests."""
+        return REQUEST_RULES
+
+    def prepare(self, request: Request) -> PendingResponse:
+        """Return the response to a request, not yet begun."""
+        return RequestTask(self, request)
+
+    def reject(self, request: Request, error: HttpError) -> Response:
+        """Render an error of the HTTP server as a problem document."""
+        return self.error_response(request, _from_http_error(error))
+
+    # --- called by request tasks -------------------------------------------------------------
+
+    def check_origin(self, request: Request) -> str:
+        """Return the origin to grant, or "". Raises PermissionDenied; see `origins`."""
+        headers = request.headers
+        if "origin" in headers or "sec-fetch-site" in headers or self._checks_host:
+            return self._origins.check(request)
+        return ""
+
+    def check(self, route: Route, request: Request) -> Awaitable[None] | None:
+        """Run the step before the handler, which raises to reject the request."""
+        before = self._before_handler
+        return None if before is None else before(route.permission, request)
+
+    def error_response(self, request: Request, error: Exception) -> Response:
+        """Render the problem document for `error` in the format that the client accepts."""
+        public = as_timeball_error(error, leader_url=self.group.forwarder.leader_url() or "")
+        response = problem_response(public, _error_format(request))
+        response.headers[APPLIED_INDEX] = self.group.position()
+        return response
+
+    def count(self, route: Route | None, status: int) -> None:
+        """Count a response."""
+        key = ("", "", status) if route is None else (route.method, route.pattern, status)
+        self.response_counts[key] = self.response_counts.get(key, 0) + 1
+
+    def finish_soon(self, task: RequestTask) -> None:
+        """Finish a task in the next loop iteration: promises settle while an entry is applied."""
+        if not self._settled:
+            asyncio.get_running_loop().call_soon(self._finish_settled)
+        self._settled.append(task)
+
+    def _finish_settled(self) -> None:
+        settled, self._settled = self._settled, []
+        position = self.group.position()
+        delivered = size = 0
+        try:
+            for place, task in enumerate(settled):
+                size += task.resume(position)
+                if size >= RENDER_BATCH_BYTES or place + 1 == len(settled):
+                    for each in settled[delivered : place + 1]:
+                        each.deliver()
+                    delivered, size = place + 1, 0
+        finally:  # a bug, which the loop logs, must not leave the other clients waiting forever
+            for task in settled[delivered:]:
+                task.cancel()
+
+
+class RequestTask(PendingResponse, Watcher):
+    """Takes one request through the pipeline."""
+
+    def __init__(self, application: ApiApplication, request: Request) -> None:
+        super().__init__(request)
+        self._application = application
+        self._route: Route | None = None
+        self._origin = ""
+        """The other origin that may read the response, if any."""
+        self._running: EagerTask | None = None
+        self._deferred: Deferred | None = None
+        self._rendered: Response | None = None
+        self._checked = False
+        """Whether the step before the handler has passed, after it had to wait."""
+        self._forwarded = False
+        self._reserved = False
+        """Whether this task may be known to the pool of responses."""
+        self._wanted_bytes = 0
+        """The size of a response that was discarded, until the task has its turn."""
+        self._watched_for: Principal | None = None
+        """Set while this task is in the application's `open_requests`."""
+
+    def begin(self) -> None:
+        """Run until the request has to wait or has its response."""
+        application, request = self._application, self.request
+        begun: Deferred | Awaitable[Answer] | None = None
+        checking: Awaitable[None] | None = None
+        try:
+            self._origin = application.check_origin(request)
+            if self._origin and (preflight := preflight_response(request)) is not None:
+                self._rendered = preflight
+                self.deliver()
+                return
+            route, request.parameters = application.router.find(request.method, request.path)
+            self._route = route
+            checking = None if self._checked else application.check(route, request)
+            if checking is not None:
+                request.long_poll = route.long_poll
+            else:
+                if not route.plain:
+                    _negotiate(request)
+                if not (route.leader or route.prefers_leader) or application.group.serving():
+                    begun = route.handler(request)
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._render_error(error)
+        if checking is not None:
+            self._running = EagerTask(self._wait_for_check(checking), self._check_ended)
+            self._running.start()
+            return
+        if isinstance(begun, Deferred):
+            self._deferred = begun
+            begun.promise.watch(self)
+        elif self._rendered is None:
+            self._run(begun)
+        else:
+            self.deliver()
+        principal = request.principal
+        if principal is not None and not self._done and self._watched_for is None:
+            self._watched_for = watched_for = cast(Principal, principal)
+            application.open_requests.add(watched_for, self)
+
+    def set_result(self, result: Response | None) -> None:
+        """Settle the task."""
+        if self._watched_for is not None:
+            self._application.open_requests.remove(self._watched_for, self)
+            self._watched_for = None
+        if self._reserved:
+            self._application.responses.release(self)
+        super().set_result(result)
+
+    def cancel(self) -> None:
+        """Stop the handler. The task settles when the handler has ended."""
+        if self._running is not None:
+            self._running.cancel()
+        elif not self._done:
+            deferred, self._deferred = self._deferred, None
+            if deferred is not None:
+                deferred.promise.abandon()
+            rendered, self._rendered = self._rendered, None
+            _drop(rendered)
+            self.set_result(None)
+
+    def abandon(self) -> None:
+        """Cancel the task, or drop its response if it already has one."""
+        super().abandon()
+        self.cancel()
+        _drop(self._result)
+
+    def deliver(self) -> None:
+        """Settle the task with the rendered response, if there is one."""
+        response, self._rendered = self._rendered, None
+        if response is not None:
+            if self._origin:
+                grant(response, self._origin)
+            self._application.count(self._route, response.status)
+            self.set_result(response)
+
+    def _render(self, result: HandlerResult, position: str) -> Response | Awaitable[Response]:
+        """Return the response, or for a large one a coroutine that must be run at once."""
+        result.headers[APPLIED_INDEX] = position
+        body = self._application.encoder.encode(result.message, self.request.response_format)
+        if isinstance(body, bytes):
+            if len(body) > LARGE_BYTES:
+                self._reserve(len(body))
+            return self._response(result, body)
+        self._reserve(self._application.encoder.estimated_bytes)
+        return self._render_in_slices(result, body)
+
+    async def _render_in_slices(self, result: HandlerResult, values: list[StoredValue]) -> Response:
+        try:
+            body = await self._application.encoder.encode_in_slices(result.message, values)
+        except BaseException:
+            _drop(self._response(result, b""))
+            raise
+        return self._response(result, body)
+
+    def _response(self, result: HandlerResult, body: bytes) -> Response:
+        content_type = CONTENT_TYPES[self.request.response_format]
+        return Response(result.status, body, content_type, result.headers, result.undelivered)
+
+    def _render_error(self, error: Exception) -> None:
+        """Render a handler's error, unless it means that this node is not the leader.
+
+        In that case nothing was applied, and a request without a response is forwarded.
+        """
+        if not isinstance(error, (NotLeader, NotServing, _MustWait)):
+            self._rendered = self._application.error_response(self.request, error)
+
+    # --- memory for responses ----------------------------------------------------------------
+
+    def _reserve(self, size: int) -> None:
+        """Count the response to a read until it is sent. Raises _MustWait or Overloaded."""
+        if self._route is None or self._route.write:
+            return  # it has taken effect, so its response never waits
+        pool = self._application.responses
+        self._reserved = True
+        if not pool.has_turn(self, size):
+            self._wanted_bytes = size
+            raise _MustWait
+        if not pool.hold(self, size):
+            raise _from_http_error(no_memory_error())
+
+    def _repeat(self) -> None:
+        """Handle a read again in its turn. It has already waited as long as it prefers."""
+        request = self.request
+        request.headers = {name: text for name, text in request.headers.items() if name != "prefer"}
+        self._wanted_bytes = 0
+        self._checked = self._forwarded = False
+        self.begin()
+
+    # --- authentication ----------------------------------------------------------------------
+
+    async def _wait_for_check(self, checking: Awaitable[None]) -> None:
+        try:
+            await checking
+            self._checked = True
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._rendered = self._application.error_response(self.request, error)
+
+    def _check_ended(self) -> None:
+        if self._checked:
+            self._running = None
+            self.begin()
+        else:
+            self._ran()
+
+    def interrupt(self, error: TimeballError) -> None:
+        """End a long poll with `error`, because its key is no longer valid.
+
+        Other requests may have taken effect, and run to their end. A forwarded claim is ended by
+        the leader, which alone can release its leases without a valid key.
+        """
+        if self._done or self._forwarded or not self.request.long_poll:
+            return
+        self._render_error(error)
+        deferred, self._deferred = self._deferred, None
+        if deferred is not None:
+            deferred.promise.abandon()
+            self.deliver()
+        elif self._running is not None:
+            self._running.cancel()
+
+    def _lost_access(self) -> TimeballError | None:
+        """Return the error for a long poll whose key has become invalid while it waited."""
+        if self._watched_for is not None and self.request.long_poll:
+            try:
+                self._watched_for.revalidate()
+            except TimeballError as error:
+                return error.with_traceback(None)
+        return None
+
+    # --- deferred handlers -------------------------------------------------------------------
+
+    def settled(self) -> None:
+        """Schedule the second half of the handler, whose promise has settled."""
+        self._application.finish_soon(self)
+
+    def resume(self, position: str) -> int:
+        """Render the response for `deliver`, unless cancelled. Returns its size in bytes."""
+        deferred, self._deferred = self._deferred, None
+        if deferred is None:
+            return 0
+        if self._watched_for is not None and (denied := self._lost_access()) is not None:
+            deferred.promise.abandon()
+            self._render_error(denied)
+            return 0
+        unfinished: Awaitable[Response] | None = None
+        try:
+            rendered = self._render(deferred.finish(), position)
+            if isinstance(rendered, Response):
+                self._rendered = rendered
+            else:
+                unfinished = rendered
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._render_error(error)
+        if self._rendered is None:
+            self._run(unfinished)
+            return 0
+        return len(self._rendered.body)
+
+    # --- coroutine handlers and forwarding ---------------------------------------------------
+
+    def _run(self, handler: Awaitable[Answer] | None) -> None:
+        self._running = EagerTask(self._respond(handler), self._ran)
+        self._running.start()
+
+    async def _respond(self, handler: Awaitable[Answer] | None) -> None:
+        group = self._application.group
+        if handler is not None:
+            try:
+                result = as_result(await handler)
+                if self._watched_for is not None and (denied := self._lost_access()) is not None:
+                    if isinstance(result, Response):
+                        _drop(result)
+                    self._render_error(denied)
+                    return
+                if isinstance(result, HandlerResult):
+                    rendered = self._render(result, group.position())
+                    result = rendered if isinstance(rendered, Response) else await rendered
+                self._rendered = result
+            except Exception as error:  # noqa: BLE001 — all are rendered
+                self._render_error(error)
+        if self._rendered is None and not self._wanted_bytes:
+            assert self._route is not None, "a request without a route has an error response"
+            self._forwarded = True
+            try:
+                self._rendered = await self._forward(group, self._route)
+            except _MustWait:
+                pass
+            except Exception as error:  # noqa: BLE001 — all are rendered
+                self._rendered = self._application.error_response(self.request, error)
+
+    async def _forward(self, group: GroupAccess, route: Route) -> Response:
+        """Return the leader's response, or this node's if there is no leader and that will do."""
+        try:
+            response = await group.forward(route, self.request)
+            if len(response.body) > LARGE_BYTES:
+                self._reserve(len(response.body))
+            return response
+        except Unavailable:
+            if not route.prefers_leader:
+                raise
+        result = await respond(route.handler, self.request)
+        if isinstance(result, HandlerResult):
+            rendered = self._render(result, group.position())
+            return rendered if isinstance(rendered, Response) else await rendered
+        return result
+
+    def _ran(self) -> None:
+        self._running = None
+        if self._rendered is not None:
+            self.deliver()
+        elif self._wanted_bytes:
+            self.request.long_poll = False
+            self._application.responses.wait(
+                self, self._wanted_bytes, self.request.lane, self._repeat
+            )
+        else:
+            self.set_result(None)
+
+
+def _negotiate(request: Request) -> None:
+    headers = request.headers
+    request.body_format, request.response_format = negotiate(
+        headers.get("accept", ""), headers.get("content-type", "") if request.body else None
+    )
+
+
+def _error_format(request: Request) -> Format:
+    """Negotiate the format of an error. Never fails: JSON is the fallback."""
+    default: Format = "json"
+    with suppress(TimeballError):
+        default = body_format(request.headers.get("content-type", ""))
+    try:
+        return response_format(request.headers.get("accept", ""), default)
+    except NotAcceptable:
+        return default
+
+
+def _from_http_error(error: HttpError) -> TimeballError:
+    if error.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return Overloaded(error.detail, retry_after_ms=RETRY_MS)
+    if error.status == HTTPStatus.UNSUPPORTED_MEDIA_TYPE:
+        return UnsupportedMediaType(error.detail)
+    if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        return TooLarge.at(error.field, error.detail)
+    return InvalidRequest.at(error.field, error.detail)
+
+
+def _drop(response: Response | None) -> None:
+    if response is not None and response.undelivered is not None:
+        response.undelivered()

@@ -1,1 +1,0 @@
-"""The workflow API: parsing and uploading graphs, follow-ups, views and errors."""

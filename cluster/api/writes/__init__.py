@@ -1,0 +1,1 @@
+"""Proposes the operations of requests that need a receipt, or more than one log entry."""

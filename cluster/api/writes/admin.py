@@ -1,0 +1,183 @@
+"""Administrative writes: each takes effect at most once per request id, by means of receipts.
+
+Below feature level 2, and without a request id, each attempt is a request of its own. A response
+carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from hashlib import blake2b
+from http import HTTPStatus
+from typing import Generic, TypeVar
+
+import msgspec
+
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    PreconditionFailed,
+    TimeballError,
+    Unavailable,
+)
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.handler_results import (
+    APPLIED_INDEX,
+    IDEMPOTENT,
+    Handler,
+    HandlerResult,
+    parse_request_id,
+    respond,
+)
+from timeball.cluster.api.errors.problems import problem_response
+from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import AdminOperation, Audited, Idempotent
+from timeball.cluster.state.schema.results import Recorded
+
+T = TypeVar("T")
+_FINAL_ERRORS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
+"""Errors that are a request's outcome. After any other error the client retries."""
+_JSON = "application/json"
+_RECORD_TIMEOUT_S = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+def marking_idempotent(handler: Handler, services: Services) -> Handler:
+    """Wrap a handler that proposes through a `Write`, so that its responses carry `IDEMPOTENT`."""
+
+    async def handle(request: Request) -> HandlerResult | Response:
+        if not _request_id(services, request):
+            return await respond(handler, request)
+        try:
+            response = await respond(handler, request)
+        except _FINAL_ERRORS as error:
+            response = problem_response(error, request.response_format)
+            response.headers[APPLIED_INDEX] = str(services.applied_index)
+        response.headers[IDEMPOTENT] = "true"
+        return response
+
+    return handle
+
+
+class Write(Generic[T]):
+    """One attempt of a request whose operation has a result of type `T`."""
+
+    def __init__(self, call: ApiCall, result_type: type[T], part: int = 0) -> None:
+        """`part` tells apart the operations of a request that needs several."""
+        self._call = call
+        self._services = call.services
+        self._request = call.request
+        self._result_type = result_type
+        self._client_id = _request_id(call.services, call.request)
+        self._request_id = call.scoped(self._client_id)
+        if part and self._request_id:
+            self._request_id += f"\n{part}"  # no client's id contains a line break
+        self.context = ""
+        """What the response needs besides the result. Set it before `propose`; afterwards it is
+        that of the attempt that took effect."""
+
+    @property
+    def gets_receipt(self) -> bool:
+        """Whether the request has an id, and the cluster records receipts."""
+        return bool(self._request_id)
+
+    async def propose(self, operation: AdminOperation) -> T:
+        """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
+        if not self._request_id:
+            result: T = await self._call.propose(operation)
+            return result
+        once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
+        return self._read(await self._call.propose(once))
+
+    async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call `attempt`, which checks the state and then proposes, unless the outcome is known.
+
+        An earlier attempt may have changed what the checks look at. So an error is final only if
+        a leader that is known to be current has no receipt.
+        """
+        if not self._request_id:
+            return await attempt()
+        state = self._services.state
+        recorded = state.receipt(self._request_id)
+        if recorded is None:
+            try:
+                return await attempt()
+            except _FINAL_ERRORS:
+                await self._services.confirm_current()
+                recorded = state.receipt(self._request_id)
+                if recorded is None:
+                    raise
+        return self._read(recorded)
+
+    def _read(self, recorded: Recorded) -> T:
+        if recorded.fingerprint != _fingerprint(self._request):
+            raise KeyReused.at(
+                "request_id",
+                f"request id {self._client_id!r} was already used with another method, path,"
+                " body or precondition; use a new id for each request",
+            )
+        self.context = recorded.context
+        return msgspec.msgpack.decode(recorded.verdict, type=self._result_type)
+
+
+def _request_id(services: Services, request: Request) -> str:
+    """Return the id under which the request gets a receipt, or "" if it gets none."""
+    request_id = parse_request_id(request)
+    return request_id if request_id and services.state.level >= feature_levels.RECEIPTS else ""
+
+
+def _fingerprint(request: Request) -> bytes:
+    conditions = (request.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH))
+    head = "\n".join((request.method, request.path, *conditions, ""))
+    return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()
+
+
+async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -> None:
+    """On the leader, record an action that has no log operation of its own, after it succeeded.
+
+    With `once`, a repeat of the request with the same id adds no entry.
+    """
+    services, request = call.services, call.request
+    assert call.auditor is not None, "the endpoint is not audited"
+    audited = call.auditor.wrap(None, target)
+    if not isinstance(audited, Audited):
+        return
+    if once and (request_id := call.scoped(_request_id(services, request))):
+        receipt = await services.propose(Idempotent(request_id, _fingerprint(request), audited))
+        if receipt.fingerprint == _fingerprint(request):  # else another request has used the id
+            return
+    await services.propose(audited)
+
+
+async def record_on_any_node(call: ApiCall) -> None:
+    """Record a backup or snapshot. Neither is refused if that fails: they help in an outage."""
+    services, request = call.services, call.request
+    assert call.auditor is not None, "the endpoint is not audited"
+    action, node = call.auditor.rule.action, services.me.name
+    if call.key_name:
+        _log.info("API key %r requested %s on node %s", call.key_name, action, node)
+
+    async def record() -> None:
+        async with asyncio.timeout(_RECORD_TIMEOUT_S):
+            if services.serving():
+                await record_action(call, node, once=False)
+            elif services.forward and services.state.level >= feature_levels.AUDIT_LOG:
+                body = msgspec.json.encode({"action": action, "node": node})
+                headers = {**request.headers, "content-type": _JSON, "accept": _JSON}
+                response = await services.forward(Request("POST", "/v1/audit", "", headers, body))
+                if response.status != HTTPStatus.OK:
+                    raise Unavailable(f"the leader responded with status {response.status}")
+
+    try:
+        await asyncio.create_task(record())  # a timeout needs a task, and a handler has none
+    except (ConsensusError, TimeballError, TimeoutError) as error:
+        _log.warning("could not record %s in the audit log: %r", action, error)

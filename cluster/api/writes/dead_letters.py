@@ -1,0 +1,254 @@
+"""Carries out a request that replays or purges dead letters, in memory or in the archive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from msgspec.structs import replace
+
+from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.handler_results import prefers_deferring
+from timeball.cluster.api.errors.rejections import no_room_among
+from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.history.children import handled_among
+from timeball.cluster.history.dead_pages import dead_page, some_left_memory
+from timeball.cluster.history.letter_records import add_warning, children_of, exclusive_letters
+from timeball.cluster.history.lookups import find_execution, may_be_archived
+from timeball.cluster.history.replays import (
+    MAX_ARCHIVED,
+    Action,
+    Target,
+    death_of,
+    is_usable_run,
+    operation_for,
+    require_complete,
+    with_records,
+    without_refused_runs,
+)
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import PARTLY_APPLIED
+from timeball.cluster.services.scope import NO_JOB
+from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.queries import DeadFilter
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import AdminOperation, Replay
+from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.query import PagePosition
+
+_READS: Final = 5
+"""How often a request reads again after its operation was out of date."""
+_LEFT_ALONE: Final = (
+    "children whose parents have handled their failure were left alone (handled_by_parent): to run"
+    " one all the same, replay it by its id"
+)
+
+
+_Propose = Callable[[bool], Awaitable[LettersMoved]]
+"""Reads and proposes. The argument says that the previous read was out of date."""
+
+
+async def move_by_id(
+    call: ApiCall, action: Action, named: Sequence[tuple[int, int]], from_checkpoint: str = ""
+) -> list[ItemResult]:
+    """Act on executions given as (job id, nominal time), and return a result for each.
+
+    It may take several operations. Each has its own receipt, named by its first position, so a
+    retry of the request continues after the last one that was applied.
+    """
+    verdicts: list[ItemResult] = []
+    while len(verdicts) < len(named):
+        try:
+            start = len(verdicts)
+            verdicts += await _move_some(call, action, named[start:], start, from_checkpoint)
+        except (TimeballError, ConsensusError) as error:
+            if verdicts:
+                raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
+            raise
+    unknown = [place for place, one in enumerate(verdicts) if one is ItemResult.UNKNOWN]
+    with suppress(Unavailable):  # the request has taken effect
+        for start in range(0, len(unknown), MAX_ARCHIVED):
+            places = unknown[start : start + MAX_ARCHIVED]
+            found = await asyncio.gather(*(find_execution(call, *named[at]) for at in places))
+            for place, execution in zip(places, found, strict=True):
+                if execution is not None and execution.state is not ExecutionState.DEAD:
+                    verdicts[place] = ItemResult.NOT_DEAD
+                elif execution is not None and execution.job.id in (call.archived_steps or ()):
+                    verdicts[place] = ItemResult.IN_WORKFLOW
+                elif action is Replay and await is_usable_run(call, execution):
+                    verdicts[place] = ItemResult.IN_WORKFLOW  # `may_replay_run` refused it
+    return verdicts
+
+
+def _only_memory(call: ApiCall) -> bool:
+    """Whether letters that have left memory are out of reach."""
+    is_off = call.services.archive.status().state == "off"
+    return is_off or call.services.state.level < feature_levels.ARCHIVED_DEAD_LETTERS
+
+
+async def _move_some(
+    call: ApiCall,
+    action: Action,
+    named: Sequence[tuple[int, int]],
+    start: int,
+    from_checkpoint: str,
+) -> list[ItemResult]:
+    services = call.services
+    write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved), start)
+    read: list[Target] = []
+
+    def submit(operation: AdminOperation) -> Awaitable[LettersMoved]:
+        if from_checkpoint:
+            operation = replace(operation, from_checkpoint=from_checkpoint)
+        return write.propose(operation)
+
+    if _only_memory(call):
+        targets = [
+            Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
+            for job, at_ms in named
+        ]
+        await _warn_of_handled(call, action, targets)
+        targets = await without_refused_runs(call, action, targets)
+        await _warn_of_lost_children(call, action, targets)
+        operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
+        return _verdicts(call, await submit(operation), targets)
+
+    async def propose(again: bool) -> LettersMoved:
+        await services.confirm_current()
+        moved = letters_moved(services.state.counters)
+        read[:] = await _look_up(call, named, again)
+        await _warn_of_handled(call, action, read)
+        operation, _ = await operation_for(call, action, moved, read)
+        return await submit(operation)
+
+    return await _until_current(call, write, propose, read)
+
+
+async def move_matching(
+    call: ApiCall, action: Action, wanted: DeadFilter, after: PagePosition | None, limit: int
+) -> tuple[list[ItemResult], str | None, list[str]]:
+    """Act on one page of the leader's dead letters. Return the results, cursor and deferred ids.
+
+    Pages go from new to old, but the newest payload of a debounce key must run last. So a client
+    may have those letters left alone, and replay them by id after its last page.
+    """
+    services = call.services
+    write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved))
+    read: list[Target] = []
+    has_level = services.state.level >= feature_levels.DEFERRED_REPLAYS
+    defers = action is Replay and has_level and prefers_deferring(call.request)
+
+    def is_deferred(letter: Execution) -> bool:
+        return defers and letter.job.options.debounce is not None
+
+    async def propose(again: bool) -> LettersMoved:
+        await services.confirm_current()
+        moved = letters_moved(services.state.counters)
+        complete = services.archive.status().has_all_dead_letters
+        page = await dead_page(call, wanted, after, limit, MAX_ARCHIVED if complete else 0)
+        if after is None and page.history is None:
+            services.require_known_queue(wanted.queue)
+        handled = await _handled(call, action, [one.execution for one in page.letters])
+        if handled:
+            add_warning(call, _LEFT_ALONE)
+        targets = [
+            Target(NO_JOB, 0)
+            if is_deferred(one) or one in handled
+            else Target(one.job.id, one.nominal_ms, one, archived)
+            for one, _, archived, _ in page.letters
+        ]
+        operation: AdminOperation
+        if _only_memory(call):
+            targets = await without_refused_runs(call, action, targets)
+            await _warn_of_lost_children(call, action, targets)
+            operation = action([death_of(one) for one in targets])
+        else:
+            if again and targets:
+                targets = await with_records(call, targets[:MAX_ARCHIVED])
+            operation, count = await operation_for(call, action, moved, targets)
+            read[:] = targets[:count]
+            page = page.first(max(count, 1))
+        deferred = [one.execution for one in page.letters if is_deferred(one.execution)]
+        ids = [encode_execution_id(str(one.job.id), one.nominal_ms) for one in deferred]
+        write.context = " ".join([page.cursor or "", *ids])
+        # An empty page needs a receipt too: a delayed attempt must not move anything later.
+        if not targets and not write.gets_receipt:
+            return []
+        return await write.propose(operation)
+
+    verdicts = await _until_current(call, write, propose, read)
+    cursor, *deferred_ids = write.context.split(" ")
+    return verdicts, cursor or None, deferred_ids
+
+
+async def _handled(call: ApiCall, action: Action, letters: list[Execution]) -> set[Execution]:
+    return await handled_among(call, letters) if action is Replay else set()
+
+
+async def _warn_of_handled(call: ApiCall, action: Action, targets: Sequence[Target]) -> None:
+    """A child that is named by its id is replayed all the same."""
+    visible = [one.dead for one in targets if one.dead and call.may_see(one.dead.job)]
+    letters = [one for one in visible if one.state is ExecutionState.DEAD]
+    handled = await _handled(call, action, letters)
+    for dead in filter(handled.__contains__, letters):
+        execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
+        detail = "has handled its failure, and will not get its result"
+        add_warning(call, f"the parent of {execution_id} {detail}")
+
+
+async def _warn_of_lost_children(call: ApiCall, action: Action, targets: Sequence[Target]) -> None:
+    """Without an archive, a child that has left memory is gone."""
+    for job_id, _, dead, _ in targets:
+        if action is Replay and job_id != NO_JOB and dead and dead.state is ExecutionState.DEAD:
+            await children_of(call, dead.table)
+
+
+async def _until_current(
+    call: ApiCall, write: Write[LettersMoved], propose: _Propose, read: list[Target]
+) -> list[ItemResult]:
+    """Propose until the read was current. Requests take turns, or they would outdate each other.
+
+    `propose` leaves its targets in `read`.
+    """
+    async with exclusive_letters(call.services):
+        for attempt in range(_READS):
+            result = await write.run(lambda: propose(attempt > 0))  # noqa: B023 — awaited here
+            if result is not ChangeStatus.OUTDATED:
+                return _verdicts(call, result, read)
+    raise Overloaded("the dead letters kept changing during this request: retry", status=503)
+
+
+def _verdicts(call: ApiCall, result: LettersMoved, targets: Sequence[Target]) -> list[ItemResult]:
+    if not isinstance(result, list):
+        queues = [one.dead.job.queue for one in targets if one.dead and call.may_see(one.dead.job)]
+        status = result if result in NO_ROOM else ChangeStatus.FULL
+        raise no_room_among(call.services.state, status, queues)
+    return result
+
+
+async def _look_up(call: ApiCall, named: Sequence[tuple[int, int]], again: bool) -> list[Target]:
+    """Find the leading executions, of which at most `MAX_ARCHIVED` are in the archive."""
+    state = call.services.state
+    elsewhere = some_left_memory(state)
+    targets: list[Target] = []
+    unknown: list[int] = []
+    for job_id, nominal_ms in named:
+        execution = state.execution(job_id, nominal_ms)
+        dead = execution if execution and execution.state is ExecutionState.DEAD else None
+        missing = execution is None and elsewhere and may_be_archived(call, job_id)
+        if missing or (again and dead is not None):
+            if len(unknown) == MAX_ARCHIVED:
+                break
+            unknown.append(len(targets))
+        targets.append(Target(job_id, nominal_ms, dead))
+    found = await with_records(call, [targets[place] for place in unknown])
+    for place, target in zip(unknown, found, strict=False):
+        targets[place] = target
+        if target.dead is None:
+            require_complete(call)
+    return targets if len(found) == len(unknown) else targets[: unknown[len(found)]]

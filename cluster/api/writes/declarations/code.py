@@ -1,0 +1,320 @@
+"""The reconciler's additional rules for code, whose old and new workers overlap in a deploy.
+
+| the declaration is | result |
+|---|---|
+| the one in effect | nothing changes: a pause, an edit or a cancellation stays |
+| new | it takes effect, and the one in effect becomes superseded |
+| superseded | it takes effect once the one in effect is no longer held, or with `force` |
+
+A job that was submitted for the same task stands in for the declared one, for as long as it exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.definitions.schedule_rules import owner_conflict
+from timeball.client.errors import InvalidRequest, TimeballError
+from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
+from timeball.client.messages.schedule_list import ANY_MODULE
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.payloads import decode_value
+from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.api.views.schedules import describe_timetable, render_fires
+from timeball.cluster.api.writes.declarations.reconcile import (
+    Reconciler,
+    owner_of,
+    recurring_jobs,
+    result_for,
+)
+from timeball.cluster.services.node import HOLD_S, Services
+from timeball.cluster.services.scope import FOREIGN_LIMIT
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.wire.ids import encode_execution_id
+
+_OWNER = messages.OWNER_TAG + messages.CODE_OWNER
+
+
+class Step(NamedTuple):
+    """The expected result for one job, and the operation that brings it about, if any."""
+
+    result: DeclarationResult
+    operation: operations.DeclareJob | None = None
+
+
+class CodeReconciler:
+    """Plans the steps of one request without changing the state."""
+
+    def __init__(self, call: ApiCall, body: messages.ScheduleDeclaration) -> None:
+        self._call = call
+        self._body = body
+        self._state = call.services.state
+        self._holds = call.services.declaration_holds
+        self._reconciler = Reconciler(call)
+        self._names = {each.name for each in body.jobs}.union(body.others)
+        self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
+        self._submitted: dict[str, list[tuple[Job, bool]]] = {}
+
+    async def find_submitted(self) -> None:
+        """Look for submitted jobs that would run beside a new one. Call this before `plan`."""
+        missing = [each for each in self._body.jobs if self._state.named(each.name) is None]
+        self._submitted = await find_submitted(self._call.services, missing)
+
+    def plan(self, declared: DeclaredJob, prefix: str) -> Step:
+        """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
+        name, force = declared.name, self._body.force
+        known, job = self._state.declarations.get(name), self._state.named(name)
+        hidden = job is not None and self._call.named_job(name) is None
+        if hidden or any(each and each.queue != declared.job.queue for each in (known, job)):
+            return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
+        if conflict := owner_conflict(owner_of(job), messages.CODE_OWNER):
+            return _leave(name, "refused", job, conflict)
+        if self._body.submit and job is not None:
+            return _leave(name, "unchanged" if owner_of(job) else "refused", job)
+        if known is not None and not (force or self._body.submit):
+            if declared.fingerprint == known.fingerprint:
+                self._confirm(name)
+                if job is None:
+                    return _leave(name, "ended", job, "its job was cancelled or has ended")
+                return _leave(name, "unchanged", job)
+            if declared.fingerprint in known.superseded and self._holds.is_held(name):
+                return _leave(name, "superseded", job, _why_superseded(known))
+        return self._plan_put(declared, known, job, prefix)
+
+    def _plan_put(
+        self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
+    ) -> Step:
+        name, fields = declared.name, msgspec.structs.asdict(declared.job)
+        if fields.pop("steps") is not None:
+            raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
+        if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
+            detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
+            raise InvalidRequest.at(f"{prefix}tags", detail)
+        definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
+        former = None if job is None else job.timetable
+        parsed = self._reconciler.parser.build(definition, prefix, former)
+        new = parsed.job
+        assert new.timetable is not None
+        if parsed.over is not None:
+            return _leave(name, "refused", job, "the declared schedule has no future run time")
+        description = describe_timetable(new.timetable)
+        if job is None and (step := self._leave_submitted(name, description)):
+            return step
+        if obstacle := self._obstacle(job):
+            return _leave(name, "refused", job, obstacle)
+        try:
+            checked = self._reconciler.compare(job, parsed)
+        except TimeballError as error:
+            return _leave(name, "refused", job, error.detail)
+        status: DeclarationStatus = "created" if job is None else "changed"
+        if known is not None and known.fingerprint == declared.fingerprint and not checked.is_write:
+            status = "unchanged"
+        job_id = "" if job is None else str(job.id)
+        result = DeclarationResult(name, status, job_id, description, "; ".join(checked.warnings))
+        declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
+        operation = _operation(declaration, known, job, new)
+        return Step(result, None if status == "unchanged" else operation)
+
+    def _obstacle(self, job: Job | None) -> str:
+        """Return why the caller may not put the job, or ""."""
+        if not self._call.may(permissions.SUBMIT):
+            return "this API key needs the role `submit` to create or change a job"
+        if job is not None and not self._call.has_limits_of(job.options):
+            return f"its job {FOREIGN_LIMIT}"
+        if job is not None and not (self._body.force or owner_of(job)):
+            return "a job of this name exists that was not declared in code"
+        return ""
+
+    def _leave_submitted(self, name: str, description: str) -> Step | None:
+        """Return the step if the task has a submitted job. `description` is the declared one."""
+        standing_in = None
+        for job, other_arguments in self._submitted.get(name, ()):
+            step = _leave(name, "submitted", job)
+            same_times = step.result.description == description
+            if same_times and not other_arguments:
+                return step
+            if same_times or not other_arguments:
+                standing_in = standing_in or job
+        if standing_in is None:
+            return None
+        detail = (
+            f"job {standing_in.id}, which was submitted, runs this task with other arguments or at "
+            "other times: cancel it, and the declaration takes over"
+        )
+        # A submit goes on to create its own job. No worker declares one beside it.
+        return _leave(name, "refused" if self._body.submit else "submitted", standing_in, detail)
+
+    def with_job(self, result: DeclarationResult, queue: str) -> DeclarationResult:
+        """Add the job that a submit to `queue` returns, if it has one."""
+        job = self._call.named_job(result.name)  # also if another request has just created it
+        if result.status == "submitted":
+            job = self._call.job(int(result.job_id))
+        elif owner_of(job) != messages.CODE_OWNER:
+            return result
+        if job is None or job.recurrence is None or job.queue != queue:
+            return result
+        is_new, job_id = result.status == "created", str(job.id)
+        nominals = (each.nominal_ms for each in self._state.executions_of(job))
+        created = messages.JobCreated(
+            "created" if is_new else "duplicate",
+            job_id,
+            encode_execution_id(job_id, max(nominals, default=job.recurrence.planned_ms)),
+            render_fires(job, self._call.services.now_ms()),
+            warnings=[result.detail] if is_new and result.detail else [],
+        )
+        return msgspec.structs.replace(result, job=created)
+
+    def plan_undeclared(self, module: str) -> list[Step]:
+        """Plan the jobs that a module declared before and does not declare now."""
+        steps = []
+        if module.endswith(f"/{ANY_MODULE}"):
+            return self._list_app(module.removesuffix(ANY_MODULE))
+        declarations = self._state.declarations.of_module(module)
+        declarations = [each for each in declarations if self._call.may_use(each.queue)]
+        own = self._own_queues(declarations)
+        for known in declarations:
+            if known.name in self._names:
+                continue
+            job = self._reconciler.owned_job(known.name, messages.CODE_OWNER)
+            if known.queue not in own:
+                if job is not None and self._may_be_left_behind(known, job, own):
+                    steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
+            elif known.fingerprint == REMOVED:
+                self._confirm(known.name)
+            elif job is not None:
+                if self._body.prune:
+                    removal = Declaration(known.name, known.queue, module, REMOVED)
+                    result = result_for(known.name, "removed", job)
+                    steps.append(Step(result, _operation(removal, known, job, None)))
+                else:
+                    detail = f"{module} no longer declares it, but its job still runs"
+                    steps.append(_leave(known.name, "undeclared", job, detail))
+        return steps
+
+    def _list_app(self, prefix: str) -> list[Step]:
+        """Name one declaration of each module of an app. The caller knows which modules exist."""
+        names = {
+            known.module: known.name
+            for known in self._state.declarations
+            if known.module.startswith(prefix)
+            and known.name not in self._names
+            and self._call.may_use(known.queue)
+        }
+        return [Step(DeclarationResult(names[m], "undeclared", module=m)) for m in sorted(names)]
+
+    def _own_queues(self, of_module: list[Declaration]) -> set[str]:
+        """Return the queues in which a module's name means this program, and not another."""
+        if self._queues:
+            return self._queues
+        # The program has no task left, or its client is from before `queues`.
+        used = {each.queue for each in of_module}
+        return used if len(used) == 1 else set()
+
+    def _may_be_left_behind(self, known: Declaration, job: Job, own: set[str]) -> bool:
+        """Whether to mention a job in a queue that the program does not use, but may have used."""
+        if self._holds.is_held(known.name):
+            return self._body.prune and not own
+        moved = (f"{queue}.{job.options.task}" in self._names for queue in own)
+        return self._body.prune or any(moved)
+
+    async def apply(self, step: Step) -> DeclarationResult:
+        """Propose a step's operation, and return what happened."""
+        result, operation = step
+        if operation is None or self._body.dry_run:
+            return result
+        self._holds.confirm(result.name)  # first, so that no other request finds it abandoned
+        changed: Changed = await self._call.propose(operation)
+        if changed.status not in CHANGE_STATUSES:
+            detail = self._refusal(changed, operation.declaration.queue)
+            return DeclarationResult(result.name, "refused", detail=detail)
+        status = "removed" if operation.job is None else CHANGE_STATUSES[changed.status]
+        return msgspec.structs.replace(result, status=status, job_id=str(changed.job))
+
+    def _refusal(self, changed: Changed, queue: str) -> str:
+        full = len(self._state.declarations) >= MAX_DECLARATIONS
+        if changed.status is ChangeStatus.FULL and full:
+            return f"the cluster has reached its limit of {MAX_DECLARATIONS:,} declared jobs"
+        return self._reconciler.refusal(changed, queue).detail
+
+    def _confirm(self, name: str) -> None:
+        if not self._body.dry_run:
+            self._holds.confirm(name)
+
+
+def _leave(name: str, status: DeclarationStatus, job: Job | None, detail: str = "") -> Step:
+    return Step(result_for(name, status, job, detail))
+
+
+def _operation(
+    new: Declaration, known: Declaration | None, job: Job | None, put: operations.NewJob | None
+) -> operations.DeclareJob:
+    expected = None if known is None else known.fingerprint
+    return operations.DeclareJob(new, put, expected, 0 if job is None else job.id)
+
+
+def _why_not_pruned(known: Declaration) -> str:
+    return (
+        f"no task of this program uses queue {known.queue!r}, so the job may belong to another "
+        f"program with a module {known.module}; if it does not, prune with `--queue {known.queue}`"
+    )
+
+
+def _why_superseded(known: Declaration) -> str:
+    what = "removed its job" if known.fingerprint == REMOVED else "changed it"
+    return (
+        f"a later deploy has {what}; this version takes effect again {HOLD_S // 60} minutes after "
+        "the last worker of that deploy has stopped"
+    )
+
+
+class _Call(msgspec.Struct):
+    """A task's payload, without headers such as a trace context."""
+
+    task: str
+    args: dict[str, Any] = {}
+
+
+_decoder = msgspec.msgpack.Decoder(_Call)
+
+
+async def find_submitted(
+    services: Services, declarations: Iterable[DeclaredJob]
+) -> dict[str, list[tuple[Job, bool]]]:
+    """By declared name: the ownerless jobs that call its task, and whether their arguments differ.
+
+    For a declaration with arguments, only jobs with the same ones count: a task may have a schedule
+    for each of many values. The payload is read because a job from before feature level 4 has no
+    task name.
+    """
+    names: dict[tuple[str, str], list[tuple[str, object]]] = {}
+    for declared in declarations:
+        await services.time_slice.begin()
+        payload = decode_value(declared.job.payload, "payload")
+        arguments = payload.get("args") if isinstance(payload, dict) else None
+        key = declared.job.queue, called_task(payload)
+        names.setdefault(key, []).append((declared.name, arguments))
+    queues = {queue for queue, _ in names}
+    found: dict[str, list[tuple[Job, bool]]] = {}
+    if not names:
+        return found
+    async for job in recurring_jobs(services):
+        if job.queue not in queues or owner_of(job):
+            continue
+        await services.time_slice.begin()
+        try:
+            call = _decoder.decode(job.payload)
+        except msgspec.DecodeError:
+            continue
+        for name, arguments in names.get((job.queue, call.task), ()):
+            if not arguments or arguments == call.args:
+                found.setdefault(name, []).append((job, bool(call.args) and not arguments))
+    return found

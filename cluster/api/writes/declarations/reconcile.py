@@ -1,0 +1,238 @@
+"""Makes named recurring jobs match their definitions in schedule files, crontabs and code.
+
+A job's owner is in its `managed-by:` tag. An owner changes and removes only its own jobs, and may
+adopt one without an owner. `code.py` adds the rules for the overlapping workers of a deploy.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.definitions import schedule_rules
+from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballError
+from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.errors.rejections import (
+    change_error,
+    no_capacity,
+    no_room,
+    too_many_requirements,
+)
+from timeball.cluster.api.parsing.job_changes import (
+    CHANGE_STATUSES,
+    changed_fields,
+    replacement,
+    require_own_name,
+    require_same_keys,
+)
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.views.schedules import describe_timetable
+from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
+from timeball.cluster.services.node import Services, all_results
+from timeball.cluster.state.indexes.listings import listing_key
+from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
+from timeball.cluster.state.schema import bounds, operations
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.schema.settings import DRAINING
+
+_SCANNED_AT_ONCE = 200
+_PROPOSED_AT_ONCE = 32
+"""Keeps a large file from filling whole log entries, which would delay claims."""
+_RACES = (ChangeStatus.OTHER_VERSION, ChangeStatus.UNKNOWN, ChangeStatus.ENDED)
+
+
+class Put(NamedTuple):
+    """The expected result for one definition, and the definition unless it is refused."""
+
+    checked: CheckedJob
+    new: operations.NewJob | None = None
+
+
+class Reconciler:
+    """Serves one request. It predicts consecutive puts, and the limits that they reach together."""
+
+    def __init__(self, call: ApiCall, reserved: int = 0) -> None:
+        """`reserved` is the number of other jobs that the caller is about to create."""
+        self._call = call
+        self._state = call.services.state
+        # With a request id, a schedule without future times is reported instead of raised.
+        self.parser = JobParser(call, request_id="reconcile")
+        self._created = reserved
+        self._queues: dict[str, QueueCounts] = {}
+        """The required tag sets of each queue, as they would be after the puts so far."""
+        self._new_queues = 0
+        self._demand: dict[str, Usage] = {}
+
+    async def apply(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
+        """Check all, then put, then prune, so that a failure never leaves a renamed job missing."""
+        puts = [await self.plan(named) for named in request.jobs]
+        results = [
+            schedule_rules.decide(request, named, put.checked)
+            for named, put in zip(request.jobs, puts, strict=True)
+        ]
+        written = 0
+        if not (request.dry_run or any(result.problem for result in results)):
+            writes = {
+                index: self._operation(request.jobs[index].name, put)
+                for index, put in enumerate(puts)
+                if put.checked.is_write
+            }
+            for index, changed in zip(writes, await self._propose([*writes.values()]), strict=True):
+                results[index] = self._result(puts[index], changed)
+                written += results[index].is_write
+        if request.prune is None or any(result.problem for result in results):
+            return messages.SchedulesApplied(results, written)
+        owned = await self._owned(request.prune, len(request.jobs))
+        removed, cursor = schedule_rules.select_removals(request, owned)
+        if not request.dry_run:
+            await self._propose([operations.CancelJobs([int(each.job_id)]) for each in removed])
+        return messages.SchedulesApplied(results, written, removed, cursor)
+
+    async def plan(self, named: messages.NamedJob) -> Put:
+        """Find out what a put would do, regardless of who owns the job."""
+        await self._call.services.time_slice.begin()
+        job = new = None
+        try:
+            workflow = await parse_steps(self._call, named.job)
+            job = self._call.named_job(named.name)
+            if job is None:
+                require_own_name(self._call, named.name, named.job.queue)
+            parsed = parse_put(self.parser, named.job, workflow, job)
+            checked, new = self.compare(job, parsed), parsed.job
+        except TimeballError as error:
+            checked = CheckedJob("refused", problem=error.problem())
+        if job is not None:
+            checked = replace(checked, job_id=str(job.id), version=job.version, owner=owner_of(job))
+        return Put(checked, new)
+
+    def compare(self, job: Job | None, parsed: ParsedJob) -> CheckedJob:
+        """Return how a definition would change a job. Raises what the put would be refused with."""
+        new = parsed.job
+        assert new.timetable is not None
+        status: Literal["create", "change", "unchanged", "ended"]
+        changes = [] if job is None else changed_fields(job, new)
+        if job is None:
+            status = "create" if parsed.over is None else "ended"
+        else:
+            require_same_keys(self._call, job, new)
+            if changes and parsed.over is not None:
+                raise parsed.over
+            status = "change" if changes else "unchanged"
+        if status in ("create", "change"):
+            self._count(new, creates=job is None)
+        return CheckedJob(
+            status,
+            changes=changes,
+            description=describe_timetable(new.timetable),
+            warnings=parsed.warnings or [],
+        )
+
+    def owned_job(self, name: str, owner: str) -> Job | None:
+        """Return the job of a name, if it has this owner and the caller may see it."""
+        job = self._call.named_job(name)
+        return job if job is not None and owner_of(job) == owner else None
+
+    def refusal(self, changed: Changed, queue: str) -> TimeballError:
+        """Return the error for a planned put that the state machine rejected."""
+        if changed.status in _RACES:
+            return PreconditionFailed(schedule_rules.CHANGED_MEANWHILE)
+        return change_error(changed, self._call.request, self._call.job(changed.job), queue)
+
+    async def _owned(self, prune: messages.Prune, declared: int) -> list[DeclarationResult]:
+        """Return the owner's next jobs: enough for more than one page of removals, if it has."""
+        owned: list[DeclarationResult] = []
+        async for job in recurring_jobs(self._call.services, prune.cursor):
+            name = listing_key(job)
+            if prune.queue in (None, job.queue) and self.owned_job(name, prune.owner):
+                owned.append(result_for(name, "removed", job))
+                if len(owned) > declared + len(prune.keep) + messages.MAX_BATCH:
+                    break
+        return owned
+
+    def _operation(self, name: str, put: Put) -> operations.AnyOperation:
+        checked, new = put
+        assert new is not None
+        if checked.status == "create":
+            return operations.PutJob(name, new)
+        change = replacement(new, self._state.level)
+        return operations.UpdateJob(int(checked.job_id), checked.version, change)
+
+    async def _propose(self, planned: Sequence[operations.AnyOperation]) -> list[Any]:
+        results, propose = [], self._call.services.propose
+        for start in range(0, len(planned), _PROPOSED_AT_ONCE):
+            batch = planned[start : start + _PROPOSED_AT_ONCE]
+            results += await all_results([propose(self._call.audited(one)) for one in batch])
+        return results
+
+    def _result(self, put: Put, changed: Changed) -> CheckedJob:
+        assert put.new is not None
+        job = self._call.job(changed.job)
+        # An earlier attempt of this request may have made the same change.
+        raced = changed.status is ChangeStatus.OTHER_VERSION
+        if changed.status in CHANGE_STATUSES or (
+            raced and job and not changed_fields(job, put.new)
+        ):
+            return replace(put.checked, job_id=str(changed.job), version=changed.version)
+        return schedule_rules.refused(put.checked, self.refusal(changed, put.new.queue))
+
+    def _count(self, new: operations.NewJob, *, creates: bool) -> None:
+        """Count a put against the cluster's limits, and raise if it exceeds one."""
+        state = self._state
+        counts = self._queues.get(new.queue)
+        if counts is None:
+            known = state.queues.get(new.queue) or QueueCounts(new.queue)
+            self._new_queues += not known.jobs
+            counts = self._queues[new.queue] = dataclasses.replace(
+                known, requirements=dict(known.requirements)
+            )
+        if creates:
+            configured = state.configured.get(new.queue)
+            if configured is not None and configured.settings.state == DRAINING:
+                raise QueueDraining.at("queue", "the queue is draining: resume it first")
+            queues = len(state.queues) + self._new_queues
+            if state.backlog + self._created >= state.settings.max_pending or (
+                not counts.jobs and queues > bounds.max_queues(state.level)
+            ):
+                raise no_capacity(state)
+            size = new_job_bytes(new)
+            add_usage(self._demand, new.queue, 1, size)
+            if (refusal := state.refusal_of(self._demand)) is not None:
+                add_usage(self._demand, new.queue, -1, -size)
+                raise no_room(refusal, new.queue)
+            self._created += 1
+        requires = (new.options or NO_OPTIONS).requires
+        if not counts.can_add_requirements(requires, state.level):
+            raise too_many_requirements("")
+        counts.count_options(Options(requires=requires), 1)
+
+
+def owner_of(job: Job | None) -> str:
+    """Return a job's owner, or "" if it has none."""
+    return "" if job is None else messages.owner_of(job.options.tags)
+
+
+def result_for(
+    name: str, status: DeclarationStatus, job: Job | None, detail: str = ""
+) -> DeclarationResult:
+    """Return a result that describes the job as it is now."""
+    if job is None or job.timetable is None:
+        return DeclarationResult(name, status, detail=detail)
+    return DeclarationResult(name, status, str(job.id), describe_timetable(job.timetable), detail)
+
+
+async def recurring_jobs(services: Services, after: str = "") -> AsyncIterator[Job]:
+    """Iterate by name over the recurring jobs. Other requests are served in between."""
+    while jobs := services.state.recurring.after(after, _SCANNED_AT_ONCE):
+        after = listing_key(jobs[-1])
+        for job in jobs:
+            yield job
+        await services.time_slice.begin()

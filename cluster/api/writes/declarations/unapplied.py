@@ -1,0 +1,71 @@
+"""Remembers which of the workers' declarations are not in effect, for the attention list.
+
+Only the leader knows them. Workers repeat their declarations, so a new leader learns them again,
+and one that no worker has repeated for `HOLD_S` is forgotten.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any, Final
+
+from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
+from timeball.client.messages import Finding, SchedulesDeclared, Severity, clip
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.services.node import HOLD_S
+
+Subjects = dict[str, tuple[str, str, str]]
+"""By the name of its result: the kind of each declaration, its name and its queue."""
+_Handler = Callable[[ApiCall], Awaitable[SchedulesDeclared]]
+_WithBody = Callable[[ApiCall, Any], Awaitable[SchedulesDeclared]]
+
+MAX_UNAPPLIED: Final = 1_000
+_SEVERITIES: Final[dict[str, Severity]] = {
+    "refused": "warning",
+    "superseded": "info",  # every rolling deploy has some
+    "ended": "info",
+}
+_PAGES: Final = {"queue": "queues", "limit": "limits", "schedule": "schedules", "task": "workers"}
+
+
+def reports_unapplied(subjects_of: Callable[[Any], Subjects]) -> Callable[[_WithBody], _Handler]:
+    """Decorate a handler of declarations. Both it and `subjects_of` get the decoded body."""
+
+    def decorate(handler: _WithBody) -> _Handler:
+        @wraps(handler)
+        async def declare(call: ApiCall) -> SchedulesDeclared:
+            body = call.body()
+            subjects = {} if body.dry_run else subjects_of(body)
+            try:
+                declared = await handler(call, body)
+            except (Conflict, InvalidRequest, NotFound, PermissionDenied) as error:
+                for subject in () if body.force else subjects.values():
+                    _note(call, subject, "refused", f"its request was rejected: {error.detail}")
+                raise
+            for result in declared.results:
+                if result.name in subjects:
+                    _note(call, subjects[result.name], result.status, result.detail)
+            return declared
+
+        return declare
+
+    return decorate
+
+
+def _note(call: ApiCall, subject: tuple[str, str, str], status: str, detail: str) -> None:
+    (kind, name, queue), known = subject, call.services.unapplied
+    if status in _SEVERITIES:
+        title = f"The declaration of {kind} {name} is not in effect"
+        detail = clip(f"{detail[:1].upper()}{detail[1:]}.", 500)
+        id_ = name if kind in ("queue", "limit") else None
+        finding = Finding(_SEVERITIES[status], title, detail, _PAGES[kind], id_)
+        # A key cannot put findings before the keys of a queue that it may not use.
+        is_own = call.may_use_limit(name) if kind == "limit" else call.may_use(queue)
+        known.pop(subject, None)
+        known[subject] = (finding, is_own, asyncio.get_running_loop().time() + HOLD_S)
+        if len(known) > MAX_UNAPPLIED:
+            del known[next(iter(known))]
+    elif status in ("created", "changed"):  # "unchanged" may come from workers with other code
+        known.pop(subject, None)

@@ -1,0 +1,163 @@
+"""Completions that carry follow-up jobs or steps.
+
+If the follow-ups cannot be created, the completion is not accepted and the attempt fails with the
+reason. A worker could do nothing else about it, and the other reports of its batch are unaffected.
+If they only lack room, the execution first runs again later, without using an attempt.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from timeball.client import messages
+from timeball.client.errors import (
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    PermissionDenied,
+    TimeballError,
+    TooLarge,
+)
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.errors.rejections import refusal_error, require_workflows
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.writes.workflow_graphs import parse_graph, parse_one_shot, upload_draft
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.model.records import Attempt, Outcome
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.durable import Suspension
+from timeball.cluster.state.schema.results import ItemResult
+
+ERROR_TYPE: Final = "FollowUpsRefused"
+"""The error type of an attempt whose follow-ups were refused."""
+MAX_JOBS_BYTES: Final = 1_408 * 1024
+"""With a result and the last part of a graph, the follow-up jobs must fit one log entry."""
+_EARLIER_JOBS_BYTES: Final = 384 * 1024
+"""The same below the feature level `LARGE_VALUES`."""
+_PERMANENT = (InvalidRequest, NotFound, PermissionDenied, TooLarge)
+"""Refusals that another attempt would meet again."""
+_FIRST_WAIT_MS: Final = 2_000
+_MAX_WAITS: Final = 11
+"""The waits for room double, so they last about an hour. Follow-ups may never fit."""
+
+Completion = messages.Success | messages.SingleSuccess
+
+
+@dataclass(frozen=True)
+class Refused:
+    """The verdict on a completion whose follow-ups were refused."""
+
+    detail: str
+
+
+async def complete_with_follow_ups(
+    call: ApiCall, success: operations.Success, item: Completion, invalid: InvalidRequest | None
+) -> ItemResult | Refused:
+    """Propose a success with its follow-ups, or else the failure. Raises consensus errors.
+
+    `invalid` is a fault of the follow-ups that the caller has already found.
+    """
+    services = call.services
+    if invalid is not None:
+        return await _fail(services, success, invalid)
+    if call.is_large:
+        await services.time_slice.wait_for_turn()
+    refusal = None
+    try:
+        operation = await _operation(call, success, item)
+    except TimeballError as error:
+        refusal = error
+    if refusal is None:
+        result = await services.propose(operation)
+        if isinstance(result, ItemResult):
+            return _earlier_refusal(services, success) or result
+        specs = [*(item.jobs or ()), *(item.steps or {}).values()]
+        refusal = refusal_error(services.state, result, [spec.queue for spec in specs])
+    if isinstance(refusal, Overloaded) and await _wait_for_room(services, success):
+        return ItemResult.NO_ROOM
+    return await _fail(services, success, refusal)
+
+
+async def _wait_for_room(services: Services, success: operations.Success) -> bool:
+    """End the lease without using an attempt. Return False if it has waited too often."""
+    state = services.state
+    execution = state.execution(success.job, success.nominal_ms)
+    if execution is None or not execution.token or state.level < feature_levels.DRAINING_BUDGET:
+        return False
+    resumptions = 0 if execution.table is None else len(execution.table.checkpoints)
+    waits = max(execution.latest.number - execution.attempts_used - resumptions, 0)
+    if waits >= _MAX_WAITS:
+        return False
+    hold = (success.job, success.nominal_ms, success.token)
+    wait = Suspension(*hold, (), _FIRST_WAIT_MS << waits, None, success.started_ms, success.output)
+    (verdict,) = await services.propose(operations.Suspend([wait]))
+    return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
+
+
+async def _operation(
+    call: ApiCall, success: operations.Success, item: Completion
+) -> operations.SucceedWithFollowUps:
+    require_workflows(call.services)
+    call.require(permissions.SUBMIT)
+    jobs = await _parse_jobs(call, item.jobs or [])
+    part = None
+    if item.steps:
+        part = await upload_draft(call.services, await parse_graph(call, item.steps))
+    return operations.SucceedWithFollowUps(success, jobs, part)
+
+
+async def _parse_jobs(call: ApiCall, specs: list[messages.NewJob]) -> list[operations.NewJob]:
+    if len(specs) > messages.MAX_BATCH:
+        detail = f"{len(specs):,} jobs, more than {messages.MAX_BATCH:,}: use `steps`"
+        raise TooLarge.at("jobs", detail)
+    time_slice, parser = call.services.time_slice, JobParser(call)
+    await time_slice.begin()
+    jobs: list[operations.NewJob] = []
+    for place, spec in enumerate(specs):
+        jobs.append(parse_one_shot(call, parser, spec, f"jobs[{place}].").job)
+        await time_slice.begin()
+    size = len(operations.encode_operation(operations.CreateJobs("", jobs)))
+    has_level = call.services.state.level >= feature_levels.LARGE_VALUES
+    max_bytes = MAX_JOBS_BYTES if has_level else _EARLIER_JOBS_BYTES
+    if size > max_bytes:
+        raise TooLarge.at("jobs", f"{size:,} bytes, more than {max_bytes:,}: use `steps`")
+    return jobs
+
+
+async def _fail(
+    services: Services, success: operations.Success, refusal: TimeballError
+) -> ItemResult | Refused:
+    failure = operations.Failure(
+        success.job,
+        success.nominal_ms,
+        success.token,
+        ERROR_TYPE,
+        messages.clip(refusal.detail, messages.MAX_ERROR_MESSAGE),
+        non_retryable=isinstance(refusal, _PERMANENT),
+        started_ms=success.started_ms,
+        output=success.output,
+    )
+    verdict: ItemResult = (await services.propose(operations.Fail([failure])))[0]
+    if verdict is ItemResult.ACCEPTED:
+        return Refused(failure.message)
+    attempt = _attempt_of(services, success)
+    if attempt is not None and attempt.outcome is Outcome.SUCCEEDED:
+        return ItemResult.DUPLICATE  # the completion was accepted before the refusal's cause arose
+    if verdict is ItemResult.DUPLICATE:  # of the failure, not of the completion
+        return _earlier_refusal(services, success) or ItemResult.STALE
+    return verdict
+
+
+def _earlier_refusal(services: Services, success: operations.Success) -> Refused | None:
+    """Return the verdict that an earlier copy of this completion got, if it was refused."""
+    attempt = _attempt_of(services, success)
+    error = None if attempt is None else attempt.error
+    return Refused(error.message) if error and error.error_type == ERROR_TYPE else None
+
+
+def _attempt_of(services: Services, success: operations.Success) -> Attempt | None:
+    execution = services.state.execution(success.job, success.nominal_ms)
+    attempts = () if execution is None else execution.attempts
+    return next((attempt for attempt in attempts if attempt.token == success.token), None)

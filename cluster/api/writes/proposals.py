@@ -1,0 +1,62 @@
+"""Submits requests' operations to group commit and measures their commit latency."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from timeball.cluster.raft.group_commit import GroupCommit
+from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.state.schema.operations import AnyOperation, encode_operation
+
+_OVERHEAD_BYTES: Final = 256
+"""Memory that a queued operation takes besides its bytes: the entry header and the waiter."""
+
+
+class _Proposal(Promise[Any]):
+    """The result of one operation, which is written even if its waiter disconnects."""
+
+    def __init__(self, proposals: Proposals, started: float) -> None:
+        super().__init__()
+        self._proposals: Final = proposals
+        self._started: Final = started
+
+    def set_result(self, result: Any) -> None:
+        self._proposals.measure(self._started)
+        super().set_result(result)
+
+
+class Proposals:
+    """The path from request handlers into the log."""
+
+    def __init__(
+        self,
+        commit: GroupCommit,
+        clock: Callable[[], float],
+        observe_ms: Callable[[float], None],
+    ) -> None:
+        """`observe_ms` is called with the commit latency of each operation."""
+        self._commit: Final = commit
+        self._clock: Final = clock
+        self._observe_ms: Final = observe_ms
+
+    def propose(self, operation: AnyOperation) -> Promise[Any]:
+        """Submit one operation. The promise holds its result or a consensus error."""
+        proposal = _Proposal(self, self._clock())
+        # Encode now, while it is in the CPU cache; then one object waits, not several per item.
+        encoded = encode_operation(operation)
+        self._commit.submit(
+            operation,
+            proposal,
+            weight=operation.item_count(),
+            size=len(encoded) + _OVERHEAD_BYTES,
+            is_new_work=operation.is_new_work(),
+            encoded=encoded,
+        )
+        return proposal
+
+    def measure(self, started: float) -> None:
+        """Record the latency of an operation that was proposed at `started` and is now applied."""
+        self._observe_ms((self._clock() - started) * 1000)

@@ -1,0 +1,1 @@
+"""The commands that run, recover or restore a node."""

@@ -1,0 +1,183 @@
+"""The command `timeball restore`."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from timeball.client.messages.backup import BackupInfo
+from timeball.cluster.archive.commands import Limits
+from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
+from timeball.cluster.backup.archive import restore_archive
+from timeball.cluster.backup.restore import (
+    BadBackup,
+    fence_old_cluster,
+    load_backup,
+    require_empty,
+    write_data_directory,
+)
+from timeball.cluster.config import Settings, load_settings
+from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.metadata import cluster_id
+from timeball.cluster.runtime.timers import wall_clock_ms
+from timeball.cluster.server.exit_codes import EXIT_DAMAGED, CommandFailed, reporting_errors
+from timeball.cluster.state.machine import StateMachine
+
+
+@click.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    envvar="TIMEBALL_CONFIG",
+    show_envvar=True,
+    help="Configuration file of the new cluster.",
+)
+@click.option(
+    "--node",
+    "name",
+    envvar="TIMEBALL_NODE",
+    show_envvar=True,
+    help="Name of the node whose data directory to fill.",
+)
+@click.option(
+    "--generation",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Use 2 if a cluster restored from this backup, or from another backup of the same "
+    "cluster, has already run jobs; 3 the next time, and so on. This keeps job ids and fencing "
+    "tokens rising. Use the same value on every node.",
+)
+@click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
+@reporting_errors()
+def restore(
+    file: Path, config: Path | None, name: str | None, generation: int, check: bool
+) -> None:
+    """Fill one node's empty data directory from a backup, to start a new cluster.
+
+    Run this for every node, with the same FILE, then start all nodes. The new cluster may have any
+    size and any names. Stop the old cluster first, or both will run the same jobs. Jobs that were
+    running at the time of the backup, or ran after it, run again.
+
+    Exit codes: 2 invalid options or configuration; 3 FILE is damaged, or the data directory is not
+    empty or cannot be written.
+    """
+    try:
+        if check:
+            click.echo(f"{file} is intact: {_describe(_load(file)[0])}")
+        elif config is None or name is None:
+            raise click.UsageError("pass --config and --node, or --check to verify only")
+        else:
+            _restore(file, load_settings(config), name, generation)
+    except BadBackup as error:
+        raise CommandFailed(
+            f"cannot restore {file}: {error}. Nothing was written.", EXIT_DAMAGED
+        ) from error
+    except OSError as error:
+        raise CommandFailed(
+            f"{error.filename or file}: {error.strerror or error}", EXIT_DAMAGED
+        ) from error
+
+
+def _restore(file: Path, settings: Settings, name: str, generation: int) -> None:
+    settings.node(name)
+    disk, directory = RealDisk(), settings.data_dir(name)
+    require_empty(disk, directory)
+    info, state = _load(file)
+    released = fence_old_cluster(state, generation)
+    names = [node.name for node in settings.nodes]
+    identity = settings.cluster_id or cluster_id(settings.name, names)
+    origin = write_data_directory(disk, directory, state, identity, name)
+    click.echo(f"restored node {name} in {directory}: {_describe(info)}")
+    click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
+    if info.archive and settings.archive.enabled:
+        _restore_archive(file, info, state, settings, directory / DIRECTORY)
+    else:
+        _warn_of_dead_letters(
+            state,
+            "the backup has no archive" if settings.archive.enabled else "archive.enabled is false",
+        )
+    _warn(settings, state)
+    _warn_of_removed_nodes(settings, info)
+    click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
+
+
+def _restore_archive(
+    file: Path, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
+) -> None:
+    own = settings.archive
+    limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs)  # the node decides about disk space
+    try:
+        with file.open("rb") as data:
+            executions = restore_archive(data, info, state, directory, limits)
+    except ArchiveUnavailable as error:
+        raise CommandFailed(
+            f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "
+            "start the node, or empty its data directory and restore again",
+            EXIT_DAMAGED,
+        ) from error
+    click.echo(f"archived executions: {executions:,}")
+
+
+def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
+    counters = state.counters
+    if left := counters.died - counters.replayed - counters.purged - len(state.dead):
+        click.echo(
+            f"Warning: up to {left:,} dead letters that had left memory were not restored, "
+            f"because {reason}.",
+            err=True,
+        )
+
+
+def _warn_of_removed_nodes(settings: Settings, info: BackupInfo) -> None:
+    if info.removed and settings.tls is not None:
+        click.echo(
+            "Warning: the old cluster refused the certificates of removed nodes "
+            f"({', '.join(info.removed)}), but the restored one does not. If it has the same CA "
+            "and those keys may still exist, rotate the CA (`timeball cert add-ca`).",
+            err=True,
+        )
+
+
+def _warn(settings: Settings, state: StateMachine) -> None:
+    """Report what would keep the restored jobs from running."""
+    ahead_ms = state.log_time_ms - wall_clock_ms()
+    if ahead_ms > MAX_AHEAD_MS:
+        click.echo(
+            f"Warning: the backup's log time is {ahead_ms // 1000} s ahead of this machine's "
+            "clock. Correct the clock, or run `timeball cluster repair-time` after the start.",
+            err=True,
+        )
+    if settings.queues is not None and (unserved := state.queues.keys() - set(settings.queues)):
+        click.echo(
+            f"Warning: the backup has jobs in queues that `queues` in {settings.path} does not "
+            f"list, such as {min(unserved)!r}. Workers cannot claim them until you add them.",
+            err=True,
+        )
+
+
+def _load(file: Path) -> tuple[BackupInfo, StateMachine]:
+    size, collecting = file.stat().st_size, gc.isenabled()
+    gc.disable()  # the state only grows here, and collections would traverse it again and again
+    try:
+        with (
+            file.open("rb") as data,
+            click.progressbar(
+                length=size, label="verifying", file=sys.stderr, hidden=not sys.stderr.isatty()
+            ) as bar,
+        ):
+            return load_backup(data, bar.update)
+    finally:
+        if collecting:
+            gc.enable()
+
+
+def _describe(info: BackupInfo) -> str:
+    taken = datetime.fromtimestamp(info.created_ms // 1000, UTC).isoformat()
+    return f"{info.jobs:,} jobs of cluster {info.cluster!r} as of {taken} (log index {info.index})"

@@ -1,0 +1,348 @@
+"""The commands `timeball server`, `timeball dev` and `timeball recover`; see `exit_codes`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import gc
+import logging
+import random
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+import uvloop
+from msgspec.structs import replace
+
+from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
+from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
+from timeball.cluster.dev.local_cluster import Companion, LocalCluster, NodeFailed, write_config
+from timeball.cluster.health.roster import JoinMarker
+from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.errors import Removed
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
+from timeball.cluster.raft.storage.recovery import recover_from_survivor
+from timeball.cluster.runtime import timerfd as alarm
+from timeball.cluster.runtime.resources import MIB, configure_malloc, plan_memory
+from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers, wall_clock_ms
+from timeball.cluster.server.exit_codes import (
+    EXIT_CONFIG,
+    EXIT_DAMAGED,
+    EXIT_REMOVED,
+    CommandFailed,
+    reporting_errors,
+)
+from timeball.cluster.server.node import Node
+from timeball.cluster.state.machine import StateMachine
+
+if __name__ == "__main__":
+    gc.disable()  # collections would take a sixth of the time of the imports
+
+_log = logging.getLogger("timeball")
+
+NODES = ("a", "b", "c")
+HTTP_PORT = 7001
+RAFT_PORT_OFFSET = 100
+
+
+@click.command()
+@click.option(
+    "--config",
+    required=True,
+    type=click.Path(path_type=Path),
+    envvar="TIMEBALL_CONFIG",
+    show_envvar=True,
+    help="Cluster configuration file (example: configs/three-nodes.toml).",
+)
+@click.option(
+    "--node",
+    "name",
+    required=True,
+    envvar="TIMEBALL_NODE",
+    show_envvar=True,
+    help="Name of the node to run.",
+)
+@log_format_option
+@click.option("--check-host", is_flag=True, hidden=True)  # set by `timeball dev`
+@reporting_errors()
+def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> None:
+    """Run one node of a cluster."""
+    settings = load_settings(config)
+    # Before the next check, because an updated file no longer lists a removed node.
+    if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
+        raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
+    settings.node(name)
+    if check_host and settings.process.allowed_hosts is None:
+        settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
+    log_to_stderr(log_format, settings.process.log_level, name)
+    faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
+    for warning in settings.warnings:
+        _log.warning("%s: %s", settings.path, warning)
+    sys.exit(uvloop.run(_serve(settings, name)))
+
+
+async def _serve(settings: Settings, name: str) -> int:
+    if not alarm.AVAILABLE:
+        return await _run_node(settings, name, LoopTimers())
+    call_soon = asyncio.get_running_loop().call_soon
+    timers = AlignedTimers(alarm.TimerFd, call_soon, time.monotonic_ns, time.time_ns)
+    with contextlib.closing(timers):
+        return await _run_node(settings, name, timers)
+
+
+async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
+    configure_malloc()
+    memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
+    marker = JoinMarker(settings, name)
+    marked = [] if settings.join else marker.found()
+    if marked:
+        _log.warning(
+            "%s lacks `join = true`, but the members of this cluster have changed, so node %s will "
+            "not start a new cluster from an empty data directory; copy the current file here, "
+            "or, to start a new cluster, delete %s",
+            *(settings.path, name, " and ".join(map(str, marked))),
+        )
+    node = Node(
+        replace(settings, join=True) if marked else settings,
+        name,
+        wall_clock_ms=wall_clock_ms,
+        clock=time.monotonic,
+        rng=random.SystemRandom(),
+        timers=timers,
+        memory=memory,
+    )
+    if not settings.join:
+        node.group.roster.on_change.append(marker.update)
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(log_loop_error)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, node.request_stop)
+    try:
+        await node.start()
+    except OSError as error:
+        raise _unusable_data_dir(error, settings, name) from error
+    _log.info(
+        "node %s has %d MiB of memory (%s), enough for a state of %d MiB",
+        *(name, memory.total // MIB, memory.source, memory.state // MIB),
+    )
+    group = node.group
+    monitor = ConnectivityMonitor(group.consensus, time.monotonic)
+    monitoring = loop.create_task(monitor.run(lambda: group.stopping or bool(group.halt_reason)))
+    try:
+        return await node.run()
+    finally:
+        monitoring.cancel()
+
+
+def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> CommandFailed:
+    directory = settings.data_dir(name)
+    if isinstance(error, FileExistsError | NotADirectoryError):
+        for path in (directory, *directory.parents):
+            if path.is_file():
+                return CommandFailed(
+                    f"{path} is a file, not a directory; move it, or change process.data_dir "
+                    f"in {settings.path}",
+                    EXIT_DAMAGED,
+                )
+    return CommandFailed(f"{error.filename or directory}: {error.strerror or error}", EXIT_DAMAGED)
+
+
+@click.command()
+@click.argument("worker_arguments", nargs=-1, metavar="[MODULE]... [-- WORKER_OPTION...]")
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Directory for the configuration, the logs and the nodes' data. [default: timeball-data; "
+    "timeball-data/sample with --sample]",
+)
+@click.option(
+    "--sample",
+    is_flag=True,
+    help="Run a sample workload, with workers, schedules and failures, to explore in the web UI.",
+)
+@click.option(
+    "--base-port",
+    type=click.IntRange(1, 65535 - RAFT_PORT_OFFSET - len(NODES)),
+    default=HTTP_PORT,
+    show_default=True,
+    help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
+)
+@reporting_errors()
+def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base_port: int) -> None:
+    """Run a three-node development cluster on this machine, until Ctrl-C.
+
+    With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
+    -- are passed to that worker.
+    """
+    data = data or Path("timeball-data", "sample" if sample else "")
+    http_ports = [base_port + place for place in range(len(NODES))]
+    raft_ports = [port + RAFT_PORT_OFFSET for port in http_ports]
+    config = data / "timeball.toml"
+    try:
+        if not config.exists():
+            write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
+        (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
+        cluster = LocalCluster(config, check_host=True)
+    except OSError as error:
+        raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
+    changed = cluster.settings.join  # by `timeball cluster add` or the like
+    if not changed and [node.http.port for node in cluster.settings.nodes] != http_ports:
+        detail = (
+            f"{config} was created with other ports; pass the same --base-port, or another --data"
+        )
+        raise CommandFailed(detail, EXIT_CONFIG)
+    companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
+    if worker_arguments:
+        arguments = ("worker", "--reload", *worker_arguments)
+        companions.append(Companion("the worker", "timeball.client.cli", arguments))
+    asyncio.run(_develop(cluster, companions))
+
+
+async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
+    stopping = asyncio.Event()
+    loop = asyncio.get_running_loop()
+
+    def signalled() -> None:
+        if stopping.is_set():
+            for companion in companions:
+                companion.terminate()
+        stopping.set()
+
+    # The nodes run in their own sessions, so a closing terminal sends SIGHUP only to this process.
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        loop.add_signal_handler(number, signalled)
+    stopped = asyncio.ensure_future(stopping.wait())
+    running = asyncio.ensure_future(_run_all(cluster, companions))
+    try:
+        await asyncio.wait((stopped, running), return_when=asyncio.FIRST_COMPLETED)
+        if running.done():
+            await running
+        click.echo("stopping")
+    except NodeFailed as error:
+        line = error.log.splitlines()[-1] if error.log else "its log is empty"
+        detail = f"node {error.name} exited: {line.removeprefix('Error: ')}"
+        code = error.code or 1
+        raise CommandFailed(detail, code if EXIT_CONFIG <= code <= EXIT_REMOVED else 1) from error
+    except TimeoutError as error:
+        raise CommandFailed(f"{error}\nSee {cluster.config.parent}/*.log") from error
+    finally:
+        running.cancel()
+        stopped.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        for companion in companions:
+            companion.terminate()
+        for companion in companions:
+            await companion.wait()
+        await cluster.close()
+
+
+async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
+    await cluster.start()
+    click.echo(f"started {len(cluster.names)} nodes, with their data in {cluster.config.parent}")
+    for name in cluster.names:
+        click.echo(f"  {name}  {cluster.url(name)}  pid {cluster.pid(name)}")
+    click.echo(f"web UI: {cluster.urls[0]}/ui/")
+    click.echo(f"leader: {await cluster.leader()}. Press Ctrl-C to stop.")
+    watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]
+    await asyncio.gather(*watched)
+
+
+async def _watch(companion: Companion, cluster: LocalCluster) -> None:
+    if code := await companion.run(cluster):
+        raise CommandFailed(f"{companion.name} exited with code {code}")
+
+
+async def _watch_nodes(cluster: LocalCluster) -> None:
+    async def report_exit(name: str) -> int:
+        code = await cluster.wait(name)
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        click.echo(f"node {name} {how}; its log is {cluster.log_path(name)}")
+        return code
+
+    codes = await asyncio.gather(*map(report_exit, cluster.names))
+    raise NodeFailed(cluster.names[0], codes[0], cluster.log_end(cluster.names[0]))
+
+
+@click.command()
+@click.option(
+    "--config",
+    required=True,
+    type=click.Path(path_type=Path),
+    help="Cluster configuration file.",
+)
+@click.option("--survivor", required=True, help="Name of the node whose data directory survived.")
+@click.option(
+    "--force-new-cluster",
+    is_flag=True,
+    help="Confirm that writes missing from the survivor will be lost.",
+)
+@reporting_errors()
+def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
+    """Rebuild a cluster from ONE surviving node after a majority of its disks is lost for good.
+
+    Stop all nodes first. The data directories of the other nodes must be empty: each is filled with
+    a copy of the survivor's, which you then move to its machine. Writes that the survivor had not
+    received are LOST, even if they were acknowledged. Never start a node on one of the lost disks
+    again.
+
+    If nodes were ever added, removed or moved, the nodes in the configuration file become the
+    members. The file may then list only the survivor, to grow again with `timeball cluster add`.
+    """
+    settings = load_settings(config)
+    settings.node(survivor)
+    names = [node.name for node in settings.nodes]
+    if not force_new_cluster:
+        raise CommandFailed(
+            f"nothing was changed. Recovery loses every write that node {survivor} does not have, "
+            "even acknowledged ones. If a majority of the disks cannot be restored, add "
+            "--force-new-cluster",
+            EXIT_CONFIG,
+        )
+    rng = random.SystemRandom()
+    try:
+        last = recover_from_survivor(
+            RealDisk(),
+            survivor,
+            {name: settings.data_dir(name) for name in names},
+            settings.cluster_id or cluster_id(settings.name, names),
+            StateMachine(),
+            RaftSettings(cluster=settings.name),
+            lambda: rng.randrange(1, MAX_INCARNATION),
+            settings.members(),
+        )
+    except OSError as error:
+        raise _unusable_data_dir(error, settings, survivor) from error
+    click.echo(
+        f"rebuilt the cluster from node {survivor}, up to log index {last}. Data directories:"
+    )
+    for name in names:
+        click.echo(f"  {name}  {settings.data_dir(name)}")
+    click.echo("Move each to its machine, then start all nodes.")
+
+
+main = click.Group(
+    commands=[server, dev, recover], help="The server commands, without the client commands."
+)
+
+
+def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """The exception handler of a node's event loop. It logs all but one harmless error.
+
+    A forwarded request is cancelled when the leader changes. If its TLS handshake has just ended,
+    uvloop writes to the transport that it has closed, and reports that as a fatal error.
+    """
+    in_tls = context["message"] == "Fatal error on SSL protocol"
+    if not (in_tls and "the handler is closed" in str(context.get("exception"))):
+        loop.default_exception_handler(context)
+
+
+if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
+    main()

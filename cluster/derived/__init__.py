@@ -1,0 +1,1 @@
+"""Data that a node derives from its state: how its failures are contained, and recent events."""

@@ -1,0 +1,1 @@
+"""Judges the health of this node, of the other members, and of schedules."""

@@ -1,0 +1,234 @@
+"""Judges a recurring job: healthy, late, failing, blocked or paused, and why.
+
+The list of schedules, the metrics and notifications all use this judgement. Only the leader knows
+the workers, so another node calls a waiting run late, and cannot say why.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import NamedTuple
+
+from timeball.client.messages import HealthStatus, clip, first_line
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.maintenance.log_time import format_duration
+from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Job,
+    Outcome,
+    OutcomeKind,
+    Recurrence,
+    has_failed,
+)
+from timeball.cluster.state.model.timetables import first_in_line, outcome_of, waits
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.workflows import workflow_id_of
+from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
+from timeball.cluster.state.schema.settings import PAUSED
+
+UNHEALTHY: tuple[HealthStatus, ...] = ("late", "failing", "blocked")
+
+LATE_MS = 30_000
+"""A shorter wait is ordinary queueing, or a worker that restarts."""
+_EXAMINED = 100
+"""How many of a job's executions are read, so that a long backlog costs no more."""
+_EXAMINED_STEPS = 1_000
+_MAX_MESSAGE = 200
+_LOST_RUNS = {
+    "expired": "Its last run expired before a worker started it",
+    "queue_full": "Its last run was skipped because the queue was full",
+}
+
+
+class Health(NamedTuple):
+    """`cause` is a sentence without its full stop. `succeeded_ms` is 0 if no success is known."""
+
+    status: HealthStatus
+    cause: str
+    succeeded_ms: int
+
+
+class ScheduleJudge:
+    """Judges jobs as of `now_ms`. `dispatcher` is None on a node that does not serve."""
+
+    def __init__(self, state: StateMachine, dispatcher: Dispatcher | None, now_ms: int) -> None:
+        self._state = state
+        self._dispatcher = dispatcher
+        self._now_ms = now_ms
+
+    def health_of(self, job: Job) -> Health:
+        """Return the health of a recurring job."""
+        recurrence = job.recurrence
+        assert recurrence is not None
+        succeeded_ms = recurrence.succeeded_ms or _last_success_in_records(job, recurrence)
+        return Health(*self._judge(job, recurrence, succeeded_ms), succeeded_ms)
+
+    def _judge(
+        self, job: Job, recurrence: Recurrence, succeeded_ms: int
+    ) -> tuple[HealthStatus, str]:
+        if recurrence.parked:
+            return "blocked", f"It has stopped after an error: {recurrence.parked}"
+        failure = _failure(job, recurrence, succeeded_ms)
+        if recurrence.paused_ms:
+            if recurrence.pause_reason == "failure":
+                return "failing", f"It was paused by a failure. {failure}".strip(". ")
+            return "paused", recurrence.pause_reason
+        overdue = next(self._overdue(recurrence), None)
+        lost = _lost_run(job, recurrence)
+        unproven = not succeeded_ms and self._now_ms - job.created_ms >= LATE_MS
+        if overdue is not None:
+            obstacle = self._obstacle(overdue.job)
+        else:
+            obstacle = self._obstacle(job) if lost or unproven else ""
+        if (first := first_in_line(job)) is not None and first.is_paused:
+            obstacle = "A run is paused, and holds up later ones"
+        if obstacle:
+            return "blocked", obstacle
+        if failure:
+            return "failing", failure
+        if overdue is not None:
+            waited = format_duration(self._now_ms - overdue.due_ms)
+            return "late", f"A run has waited for {waited}{self._why_waiting(overdue)}"
+        late = (
+            lost or self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
+        )
+        return ("late", late) if late else ("healthy", "")
+
+    def _overdue(self, recurrence: Recurrence) -> Iterator[Execution]:
+        """Yield the runs, and the steps of workflow runs, that should have started by now."""
+        for run in islice(recurrence.live.values(), _EXAMINED):
+            workflow = self._state.workflows.get(workflow_id_of(run))
+            candidates = [run]
+            for subgraph in islice(workflow.subgraphs.values(), _EXAMINED) if workflow else ():
+                room = _EXAMINED_STEPS - len(candidates)
+                for job_id in islice(filter(None, subgraph.jobs), max(room, 0)):
+                    if (step := self._state.job(job_id)) is not None:
+                        candidates += self._state.executions_of(step)
+            for each in candidates:
+                is_due = each.state is ExecutionState.SCHEDULED and not waits(each)
+                if is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS:
+                    yield each
+
+    def _obstacle(self, job: Job) -> str:
+        """Return what keeps every run of a job from starting, or ""."""
+        configured = self._state.configured.get(job.queue)
+        if configured is not None and configured.settings.state == PAUSED:
+            return f"Queue {job.queue} is paused"
+        if self._dispatcher is None or job.options.workflow is not None:
+            return ""
+        task = job.options.task
+        if not self._dispatcher.lacks_worker(job.queue, task):
+            return ""
+        if task:
+            return f"No worker has the task {task} in queue {job.queue}"
+        return f"No worker takes the jobs of queue {job.queue}"
+
+    def _why_waiting(self, run: Execution) -> str:
+        job, dispatcher = run.job, self._dispatcher
+        if dispatcher is None:
+            return ""
+        if dispatcher.waiting_for_room(job.queue):
+            return f": queue {job.queue} has filled its quota or its share of the memory budget"
+        if limits := dispatcher.held_back_by(job.queue):
+            return f": queue {job.queue} is at its limit {limits[0]}"
+        if dispatcher.limit_waits(run):  # not named: the reader's API key may not have the limit
+            return ": it waits for a named limit"
+        if job.options.requires and dispatcher.waiting_claims(job.queue):
+            return f": no idle worker has the tags {', '.join(job.options.requires)}"
+        return f": the workers of queue {job.queue} are busy"
+
+    def _held_up(self, job: Job, recurrence: Recurrence) -> str:
+        """Explain that a long run delays or displaces the following ones; "" if none does."""
+        live = list(islice(recurrence.live.values(), _EXAMINED))
+        running = min((one for one in live if one.token), key=_began_ms, default=None)
+        if running is None or (took_ms := self._now_ms - _began_ms(running)) < LATE_MS:
+            return ""
+        last = _last_outcome(job, recurrence)
+        skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
+        delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
+        if skips or any(each is not running and waits(each) for each in delayed):
+            return f"A run began {format_duration(took_ms)} ago, and holds up later ones"
+        return ""
+
+    def _cut_short(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
+        """Explain that runs are replaced before they can succeed; "" if they are not."""
+        if recurrence.timetable.overlap != CANCEL_RUNNING:
+            return ""
+        last = _last_outcome(job, recurrence)
+        is_replaced = last is not None and last.reason in ("cancelled", SUPERSEDED)
+        if is_replaced and self._now_ms - (succeeded_ms or job.created_ms) >= LATE_MS:
+            return "Its last run was cancelled: a run must end before the next one is due"
+        return ""
+
+
+def _began_ms(run: Execution) -> int:
+    """Return when a run was first leased, or its nominal time if that lease is no longer kept."""
+    first = run.attempts[0]
+    return first.claimed_ms if first.number == 1 else min(run.nominal_ms, first.claimed_ms)
+
+
+def _newest(job: Job) -> Iterator[Execution]:
+    assert isinstance(job.executions, dict)
+    return islice(reversed(job.executions.values()), _EXAMINED)
+
+
+def _last_success_in_records(job: Job, recurrence: Recurrence) -> int:
+    """For a success from before feature level 6. The history has only its nominal time."""
+    times = [each.finished_ms for each in _newest(job) if each.state is ExecutionState.SUCCEEDED]
+    times = times or [each.last_ms for each in recurrence.history if each.reason == "succeeded"]
+    return max(times, default=0)
+
+
+def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
+    """Describe the failures since the last success; "" if there are none."""
+    dead = [e for e in _newest(job) if has_failed(e)]
+    dead = [each for each in dead if each.finished_ms > succeeded_ms]
+    if count := recurrence.failures or len(dead):
+        what = "Its last run failed" if count == 1 else f"Its last {count:,} runs failed"
+        return what + _error_of(max(dead, key=lambda each: each.finished_ms)) if dead else what
+    for run in islice(recurrence.live.values(), _EXAMINED):
+        failed = run.attempts_used - (run.state is not ExecutionState.SCHEDULED)
+        last = _last_ended(run)
+        if last is not None and last.outcome is Outcome.SUSPENDED:
+            continue  # it has made progress since
+        if failed > 0 and max(each.finished_ms for each in run.attempts) > succeeded_ms:
+            return f"A run is being retried after attempt {failed} failed{_error_of(run)}"
+    return ""
+
+
+def _last_ended(run: Execution) -> Attempt | None:
+    return next((each for each in reversed(run.attempts) if each.finished_ms), None)
+
+
+def _error_of(run: Execution) -> str:
+    if run.missed_deadline:
+        return ": deadline exceeded"
+    attempt = _last_ended(run)
+    if attempt is None:
+        return ""
+    if attempt.error is None or not attempt.error.error_type:
+        return f": {attempt.outcome.name.lower().replace('_', ' ')}"
+    message = clip(first_line(attempt.error.message), _MAX_MESSAGE)
+    return f": {attempt.error.error_type}{message and ': '}{message}"
+
+
+def _last_outcome(job: Job, recurrence: Recurrence) -> OccurrenceOutcome | None:
+    """Return what became of the latest nominal time that has been settled."""
+    ended = next((each for each in _newest(job) if each.state in TERMINAL), None)
+    outcomes = recurrence.history[-1:] + ([] if ended is None else [outcome_of(ended)])
+    return max(outcomes, key=lambda each: each.last_ms, default=None)
+
+
+def _lost_run(job: Job, recurrence: Recurrence) -> str:
+    last = _last_outcome(job, recurrence)
+    if last is None:
+        return ""
+    if last.kind == OutcomeKind.MISSED:
+        return "Its last run was missed during an outage"
+    return _LOST_RUNS.get(last.reason, "")

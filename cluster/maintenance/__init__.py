@@ -1,0 +1,1 @@
+"""What the leader adjusts for the whole cluster: memory budget, feature level and log time."""

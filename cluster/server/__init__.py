@@ -1,0 +1,1 @@
+"""Assembles all other packages into a running node."""

@@ -1,0 +1,424 @@
+"""One Raft group on one node: state machine, consensus, group commit and dispatcher.
+
+activate   consensus reports a term → propose Lead(settings) → once that is applied in the same
+           term, and the feature level is raised if possible, the dispatcher starts
+step down  consensus ends the term → the dispatcher stops in the same loop iteration
+rebuild    the leader's work has raised → the dispatcher stops, and is activated again
+halt       consensus has stopped itself → the node is notified
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+from functools import partial
+
+from timeball.cluster.api import openapi
+from timeball.cluster.api.calls.consistency import CatchUp
+from timeball.cluster.api.writes.proposals import Proposals
+from timeball.cluster.archive.commands import Limits
+from timeball.cluster.archive.interface import Archive
+from timeball.cluster.archive.links import Location
+from timeball.cluster.archive.service import ArchiveService
+from timeball.cluster.background.bulk_runner import BulkRunner
+from timeball.cluster.background.notifier import Notifier
+from timeball.cluster.config import Settings
+from timeball.cluster.derived import failures
+from timeball.cluster.derived.event_log import EventLog
+from timeball.cluster.derived.failures import StateObserver
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, may_wait
+from timeball.cluster.health.node_health import storage_problems, view_problems
+from timeball.cluster.health.roster import Roster
+from timeball.cluster.maintenance.log_time import LogTime
+from timeball.cluster.maintenance.memory_budget import BudgetKeeper
+from timeball.cluster.maintenance.upgrade import FeatureLevelUpgrader, level_check
+from timeball.cluster.monitoring import build_info
+from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.raft.config import CommitSettings, RaftSettings
+from timeball.cluster.raft.consensus import Consensus
+from timeball.cluster.raft.core.clock_monitor import Clocks
+from timeball.cluster.raft.errors import ConsensusError, NotLeader
+from timeball.cluster.raft.group_commit import GroupCommit
+from timeball.cluster.raft.guarded_clock import GuardedClock
+from timeball.cluster.raft.interface import Member
+from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.runtime.resources import MemoryPlan
+from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.search.pending import PendingIndex
+from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.settings import Budget
+
+_log = logging.getLogger(__name__)
+
+READY_LAG = 100
+"""A member is ready while at most this many entries are committed but not yet applied."""
+ACTIVATION_RETRY_S = 0.05
+"""The pause before a new leader proposes its first operation again."""
+REBUILD_PAUSE_S = 1.0
+"""The least time between two rebuilds of the leader's work, if it keeps failing."""
+
+
+class RaftGroup(StateObserver):
+    """This node's member of one group."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        name: str,
+        *,
+        guarded_clock: GuardedClock,
+        clock: Callable[[], float],
+        rng: random.Random,
+        metrics: Metrics,
+        views: failures.DerivedViews,
+        halted: Callable[[], None],
+        network: Network | None,
+        disk: Disk | None,
+        raft: RaftSettings | None,
+        member: Callable[[StateMachine], Member] | None,
+        dispatch: DispatchSettings,
+        timers: Timers | None,
+        tls: PeerTls | None,
+        archive: Location | None,
+        memory: MemoryPlan,
+    ) -> None:
+        """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
+        self._settings = settings
+        self._name = name
+        self._halted = halted
+        self._guarded_clock = guarded_clock
+        self._views = views
+        self._rebuilding = False
+        self._rebuild_after_s = float("-inf")
+        self.halt_reason: str | None = None
+        self.removed = False
+        """Whether it has halted because it is no longer a member."""
+        self.stopping = False
+        """Set when the node begins to shut down. It then names no leader and is not ready."""
+        self.serving = False
+        """Whether this node is the leader and its dispatcher is running."""
+        self.state = StateMachine()
+        self._memory = memory
+        self.consensus: Member
+        if member is not None:
+            self.consensus = member(self.state)
+        else:
+            own = settings.node(name).raft_bind
+            self.consensus = Consensus(
+                name,
+                settings.members(),
+                settings.data_dir(name),
+                settings.secret,
+                self.state,
+                raft
+                or RaftSettings(
+                    cluster=settings.name,
+                    min_free_bytes=settings.process.min_free_mib * 1024 * 1024,
+                ),
+                clock=clock,
+                rng=rng,
+                listen=(own.host, own.port),
+                cluster_id=settings.cluster_id,
+                join=settings.join,
+                history_caught_up=self._has_history,
+                cluster_level=lambda: self.state.level,
+                level=self.state.supported_level,
+                state_capacity=memory.state,
+                network=network,
+                disk=disk,
+                clocks=Clocks(guarded_clock, self._latest_log_time_ms),
+                tls=tls,
+            )
+        on_disk = disk is None and member is None
+        self.roster = Roster(settings, name, self.consensus, reread=on_disk)
+        observe = partial(views.observe, self.consensus)
+        observe(failures.ROSTER, self.roster)
+        # Observes before the group commit does: a caller that gets a result may read its events.
+        event_bytes = min(settings.process.event_history_bytes, memory.events)
+        self.event_log = EventLog(self.state, settings.process.event_history, event_bytes)
+        observe(failures.EVENTS, self.event_log)
+        self.completion_waiters = CompletionWaiters()
+        observe(failures.WAITERS, self.completion_waiters)
+        self.cancel_waiters = CancelWaiters()
+        observe(failures.WAITERS, self.cancel_waiters)
+        self.archive = self._build_archive(archive, clock, guarded_clock.now_ms)
+        self._check_level = level_check(self.state, self.consensus)
+        self.commit = GroupCommit(
+            self.consensus,
+            operations.encode_entry,
+            guarded_clock.now_ms,
+            CommitSettings(
+                spacing_s=settings.process.commit_spacing_ms / 1000,
+                entry_weight=settings.process.commit_entry_items,
+                catch_up_weight=2 * settings.process.commit_entry_items,
+                max_pending_bytes=memory.proposals,
+            ),
+            last_log_time=lambda: self.state.log_time_ms,
+            clock=clock,
+            objection=self._check_proposal,
+            clock_settling=guarded_clock.settling,
+            may_wait=partial(may_wait, self.state),
+            blocks_proposer=blocks_proposer,
+            announce=lambda operation: self.dispatcher.expect(operation),
+            proposer_failed=self._dispatch_failed,
+        )
+        self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
+        configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)
+        self._budget = BudgetKeeper(
+            self.state, self.consensus, self.commit.propose, configured, name, memory.state
+        )
+        self.log_time = LogTime(
+            self.state,
+            guarded_clock,
+            self.consensus,
+            self.commit,
+            suspend=self._stop_serving,
+            resume=self._activate,
+        )
+        self.dispatcher = Dispatcher(
+            self.state,
+            self.commit,
+            guarded_clock.now_ms,
+            timers=timers,
+            settings=dispatch,
+            instruments=metrics.dispatch,
+            failed=self._dispatch_failed,
+        )
+        self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
+        # Observes after the group commit does, so that it can propose when it becomes the leader.
+        observe(failures.DISPATCH, self)
+        catch_up = CatchUp(self.consensus)
+        observe(failures.WAITERS, catch_up)
+        pending_index = PendingIndex(self.state)
+        metrics.search_index_bytes.set_function(lambda: pending_index.size)
+        observe(failures.SEARCH, pending_index)
+        self.services = Services(
+            settings=settings,
+            me=settings.node(name),
+            state=self.state,
+            replica=self.consensus,
+            roster=self.roster,
+            catch_up=catch_up.wait,
+            event_log=self.event_log,
+            completion_waiters=self.completion_waiters,
+            cancel_waiters=self.cancel_waiters,
+            dispatcher=self.dispatcher,
+            propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
+            take_snapshot=self.consensus.take_snapshot,
+            congested=lambda: self.commit.congested,
+            serving=lambda: self.serving,
+            ready=lambda: self.ready,
+            log_time=self.log_time,
+            wall_clock_ms=guarded_clock.now_ms,
+            version=build_info.version(),
+            core=build_info.core(),
+            scrape_metrics=metrics.scrape,
+            openapi_document=openapi.document(),
+            archive=self.archive or Archive(),
+            pending_index=pending_index,
+            views=views,
+        )
+        """What request handlers use of this group."""
+        self.roster.health.sources += [
+            partial(storage_problems, self.consensus, self.services.archive),
+            partial(view_problems, views),
+        ]
+        self._bulk = BulkRunner(self.services, self.archive)
+        self._notifier = Notifier(self.services)
+
+    def _build_archive(
+        self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
+    ) -> ArchiveService | None:
+        own, replica = self._settings.archive, self.consensus
+        if location is None or not own.enabled:
+            return None
+        min_free_bytes = self._settings.process.min_free_mib * 1024 * 1024
+        limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
+        raft = replica if isinstance(replica, Consensus) else None
+        archive = ArchiveService(
+            self.state,
+            replica,
+            raft,
+            location,
+            limits,
+            clock=clock,
+            wall_clock_ms=now_ms,
+            views=self._views,
+        )
+        archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
+        if raft is not None:
+            raft.before_snapshot, raft.may_apply = archive.before_snapshot, archive.may_apply
+        return archive
+
+    def _has_history(self) -> bool:
+        """Whether this new member has all the history that it can get, and may be promoted."""
+        members = self.consensus.members
+        own = members.get(self._name)
+        # Before that, its archive does not know which entries a snapshot will skip.
+        if own is None or not members.index or self.consensus.applied_index < own.added_index:
+            return False
+        return self.archive is None or self.archive.has_settled()
+
+    async def start(self) -> None:
+        """Load the data directory, join the cluster and open the archive."""
+        await self.consensus.start()
+        if self.archive is not None:
+            await self.archive.start()
+
+    async def stop(self) -> None:
+        """Leave the cluster and close the archive. Safe to call twice."""
+        self._bulk.stop()
+        self._notifier.stop()
+        await self.consensus.stop()
+        self.roster.stop()
+        if self.archive is not None:
+            await self.archive.stop()
+
+    @property
+    def ready(self) -> bool:
+        """Whether this member can serve clients (see `GET /readyz`)."""
+        if self.stopping or self.halt_reason is not None or not self.consensus.quorum_seen:
+            return False
+        if self.consensus.standing != "voter" or not self.has_space():
+            return False
+        if not self.roster.votes(self._name):
+            return False
+        if self.consensus.known_commit_index - self.consensus.applied_index > READY_LAG:
+            return False
+        if self.log_time.problem is not None:
+            return False
+        return self.serving if self.consensus.role == "leader" else self.leader_url() is not None
+
+    def has_space(self) -> bool:
+        """Return whether this node has enough free disk space to lead."""
+        return self.consensus.room == "plenty"
+
+    def leader_url(self) -> str | None:
+        """Return the leader's base URL, or None if none is known that leads to the leader."""
+        leader = None if self.stopping else self.consensus.leader
+        if leader is None or self.roster.health.is_foreign(leader):
+            return None
+        return self.roster.url(leader)
+
+    def end_waits(self) -> None:
+        """End the event streams and the requests that wait for a completion."""
+        self.event_log.close()
+        self.completion_waiters.close()
+        self.cancel_waiters.close()
+
+    # --- called by consensus -----------------------------------------------------------------
+
+    def on_leadership(self, term: int | None) -> None:
+        """Start or stop the leader's work."""
+        self._stop_serving()
+        if term is not None:
+            _log.info("node %s is the leader in term %d", self._name, term)
+            self._activate(term)
+
+    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
+        """Let the dispatcher update its timers from what has changed."""
+        if self.serving:
+            self.dispatcher.applied(applied)
+            if self.state.notification_rules:
+                self._notifier.wake()
+            self._bulk.check()
+
+    def on_failed(self, index: int) -> None:  # noqa: ARG002
+        """Rebuild the leader's work, and whatever a change of the members has left undone."""
+        self._rebuild()
+        self.on_members(self.consensus.members)
+
+    def on_members(self, members: Members) -> None:
+        """Let the other nodes' clocks outvote this one, once there are any."""
+        if len(members.nodes) > 1:
+            self._guarded_clock.expect_peers()
+
+    def on_removed(self, reason: str) -> None:  # noqa: ARG002
+        """Note that the halt which follows is no failure."""
+        self.removed = True
+
+    def on_halt(self, reason: str) -> None:
+        """Stop serving for good, because consensus has stopped itself."""
+        if not self.removed:
+            _log.critical("node %s is halting: %s", self._name, reason)
+        self.halt_reason = reason
+        self._halted()
+        self._stop_serving()
+
+    # --- activating the leader ---------------------------------------------------------------
+
+    def _activate(self, term: int) -> None:
+        if self.consensus.leading_term != term:
+            return
+        lead = operations.Lead(self._name, self._settings.limits.for_state())
+        result = self.commit.propose(lead)
+        result.add_done_callback(lambda done: self._activated(term, done))
+
+    def _activated(self, term: int, result: asyncio.Future[object]) -> None:
+        error = result.exception()
+        if self.consensus.leading_term != term:
+            return
+        if error is not None:
+            _log.warning(
+                "node %s could not commit its leader settings in term %d, retrying: %s",
+                *(self._name, term, error),
+            )
+            asyncio.get_running_loop().call_later(ACTIVATION_RETRY_S, self._activate, term)
+            return
+        if result.result() is not None:
+            _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
+        self.upgrader.start(partial(self._serve, term))
+
+    def _serve(self, term: int) -> None:
+        if self.consensus.leading_term != term or self.serving:
+            return
+        with self._views.guard(failures.DISPATCH, self._rebuild):
+            self._budget.start()  # its proposal precedes those of any request
+            self.serving = True
+            self.dispatcher.start(term)
+            self._notifier.start()
+            self._bulk.check()
+
+    def _stop_serving(self) -> None:
+        self.serving = False
+        self.dispatcher.stop()
+        self.upgrader.stop()
+        self._budget.stop()
+        self._bulk.stop()
+        self._notifier.stop()
+
+    def _dispatch_failed(self, error: Exception) -> None:
+        self._views.failed(failures.DISPATCH, error, self._rebuild)
+
+    def _rebuild(self) -> None:
+        """Discard the leader's work, and derive it from the state as a new leader would."""
+        term, loop = self.consensus.leading_term, asyncio.get_running_loop()
+        if term is not None and not self._rebuilding:
+            at_s = max(loop.time(), self._rebuild_after_s)
+            self._rebuilding, self._rebuild_after_s = True, at_s + REBUILD_PAUSE_S
+            loop.call_at(at_s, self._activate_again)
+        self._stop_serving()
+
+    def _activate_again(self) -> None:
+        self._rebuilding = False
+        if (term := self.consensus.leading_term) is not None and not self.serving:
+            self._activate(term)
+
+    def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
+        if self.log_time.refuses(operation):
+            return NotLeader(None)
+        return self._check_level(operation)
+
+    def _latest_log_time_ms(self, last_entry: bytes) -> int:
+        if not last_entry:
+            return self.state.log_time_ms
+        return operations.log_time_of(last_entry)
