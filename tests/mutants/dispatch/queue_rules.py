@@ -189,7 +189,7 @@ CHANGES = (
         "configured-queues-are-unbounded",
         "The number of configured queues is limited.",
         f"{QUEUES}::replace_settings",
-        "if known is None and len(store.configured) >= limits.max_configured_queues(store.level):",
+        "if known is None and len(store.configured) >= bounds.max_configured_queues(store.level):",
         "if False:",
         ["test_number_of_configured_queues_is_limited"],
     ),

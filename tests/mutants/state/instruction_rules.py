@@ -54,7 +54,7 @@ RULES = (
         "instructions-have-no-limit",
         "The number of instructed workers is limited.",
         f"{INSTRUCTIONS}::instruct_worker",
-        "len(instructions) >= limits.max_instructions(store.level)",
+        "len(instructions) >= bounds.max_instructions(store.level)",
         "False",
         ["test_number_of_instructed_workers_is_limited"],
     ),

@@ -93,7 +93,7 @@ RULES = (
         "requirement-sets-are-unbounded",
         "The jobs of a queue require a bounded number of different sets of tags.",
         "cluster/state/apply/budget.py::capacity_refusal_of_all",
-        "len(known) + new_sets[queue] > limits.max_requirements(store.level)",
+        "len(known) + new_sets[queue] > bounds.max_requirements(store.level)",
         "False",
         ["test_distinct_requirement_sets_per_queue_are_limited"],
     ),
