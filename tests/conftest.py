@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
 
 from support import patient_nodes, phases
@@ -41,6 +41,9 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _PATHS))
 _PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("random", derandomize=False, **_PATIENT)  # `make fuzz`
 settings.register_profile("repeatable", derandomize=True, database=None, **_PATIENT)
+settings.register_profile(
+    "mutants", settings.get_profile("ci"), phases=set(Phase) - {Phase.shrink, Phase.explain}
+)
 settings.load_profile("repeatable")
 
 

@@ -19,14 +19,16 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from mutants import broken_patch
+from mutants import broken_patch, forking
 from mutants.mutant import Mutant
 from mutants.table import MUTANTS
 
@@ -73,6 +75,8 @@ class Copy:
         for layer in LAYERS:
             (packages / layer).symlink_to(self.root / layer)
         self._stale_names = directory / "stale-names"
+        self._log = directory / "pytest-output"
+        self._forks: Connection | None = None
         self._environment = {
             **os.environ,
             broken_patch.REPORT_FILE: str(self._stale_names),
@@ -91,27 +95,59 @@ class Copy:
         if Path(imported.strip()).resolve() != (self.root / "cluster/__init__.py").resolve():
             raise RuntimeError(f"imported {imported} instead of the copy")
 
+    def _start_pytest(self, arguments: Sequence[str], **options) -> subprocess.Popen[str]:
+        command = [sys.executable, "-m", "pytest", "-q", "--tb=no", "-rfE"]
+        command += ["-p", "no:cacheprovider", "--timeout=0", "--hypothesis-profile=mutants"]
+        process = subprocess.Popen(
+            [*command, *arguments], cwd=self.root, text=True, start_new_session=True,
+            stderr=subprocess.STDOUT, **options,
+        )  # fmt: skip
+        resource.prlimit(process.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+        return process
+
     def test(self, node_ids: Sequence[str], limit_s: float) -> Run:
-        """Run tests in this copy."""
-        options = ["-q", "--tb=no", "-rfE", "-p", "no:cacheprovider"]
-        options += ["--timeout=0", "--hypothesis-profile=ci"]  # the same examples each time
+        """Run tests in a new process."""
         self._stale_names.write_text("")
-        with subprocess.Popen(
-            [sys.executable, "-m", "pytest", *options, *node_ids],
-            cwd=self.root, env=self._environment, text=True, start_new_session=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        ) as process:  # fmt: skip
-            resource.prlimit(process.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
-            cpu_s = int(2 * limit_s) + 1  # ends an endless loop even if this runner is killed
-            resource.prlimit(process.pid, resource.RLIMIT_CPU, (cpu_s, cpu_s))
+        with self._start_pytest(node_ids, env=self._environment, stdout=subprocess.PIPE) as process:
+            forking.limit_cpu(process.pid, limit_s)
             try:
                 output, _ = process.communicate(timeout=limit_s)
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
-                output, _ = process.communicate()
-                return Run(None, frozenset(), output, self._stale_names_in(output))
+                return self._run_of(None, process.communicate()[0])
+        return self._run_of(process.returncode, output)
+
+    @contextmanager
+    def collected(self, node_ids: Sequence[str]) -> Iterator[None]:
+        """Keep a process that has collected these tests, for `test_in_fork`."""
+        files = sorted({node_id.partition("::")[0] for node_id in node_ids})
+        ours, theirs = Pipe()
+        with theirs, self._log.open("w") as log, TemporaryDirectory() as temporary:
+            process = self._start_pytest(
+                ["-p", forking.__name__, f"--basetemp={temporary}/t", *files],
+                env={**self._environment, forking.CONNECTION: str(theirs.fileno())},
+                pass_fds=[theirs.fileno()], stdout=log,
+            )  # fmt: skip
+            theirs.close()
+            with process, ours:
+                self._forks = ours
+                try:
+                    yield
+                finally:
+                    self._forks = None
+
+    def test_in_fork(self, node_ids: Sequence[str], limit_s: float, place: str = "") -> Run:
+        """Run collected tests, with the function at `place` as its file has it now."""
+        self._stale_names.write_text("")
+        try:
+            self._forks.send((set(node_ids), place, limit_s))
+            return self._run_of(*self._forks.recv())
+        except (EOFError, ConnectionError):
+            return self._run_of(2, self._log.read_text("utf-8"))
+
+    def _run_of(self, code: int | None, output: str) -> Run:
         failed = re.findall(r"^FAILED [\w/.]+::(\w+)", output, re.MULTILINE)
-        return Run(process.returncode, frozenset(failed), output, self._stale_names_in(output))
+        return Run(code, frozenset(failed), output, self._stale_names_in(output))
 
     def _stale_names_in(self, output: str) -> list[str]:
         failures = rf"^(?:(?:FAILED|ERROR) .*? - |E +)((?:{broken_patch.NAMES}):.*)"
@@ -130,7 +166,10 @@ class Copy:
         began = time.monotonic()
         self._write(path, mutated)
         try:
-            run = self.test(mutant.node_ids(ROOT), limit_s)
+            node_ids = mutant.node_ids(ROOT)
+            run = self._forks and self.test_in_fork(node_ids, limit_s, mutant.place)
+            if not run or not verdict(mutant, run)[0]:
+                run = self.test(node_ids, limit_s)
         finally:
             self._write(path, source)
         caught, why = verdict(mutant, run)
@@ -177,17 +216,25 @@ def judge_all(
             idle.put(copy)
 
     node_ids = sorted({test for mutant in mutants for test in mutant.node_ids(ROOT)})
-    run = copies[0].test(node_ids, limit_s * 10)
-    if run.code != 0:
-        raise RuntimeError(f"the tests must pass before a rule is removed:\n{run.output}")
-    # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
-    # threads, and raises SystemError when two of them run it at once.
-    modules = [copies[0].mutated(mutant) for mutant in mutants]
-    pool = ThreadPoolExecutor(len(copies))
-    try:
+
+    def test_unchanged(number: int) -> Run:
+        """Run a share of the tests. Each copy has loaded the unchanged source afterwards."""
+        return copies[number].test_in_fork(node_ids[number :: len(copies)], limit_s * 20)
+
+    with ExitStack() as stack:
+        for copy in copies:
+            stack.enter_context(copy.collected(node_ids))
+        # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
+        # threads, and raises SystemError when two of them run it at once.
+        modules = [copies[0].mutated(mutant) for mutant in mutants]
+        pool = ThreadPoolExecutor(len(copies))
+        # An interrupt waits only for the runs in progress.
+        stack.callback(pool.shutdown, cancel_futures=True)
+        runs = list(pool.map(test_unchanged, range(len(copies))))
+        if any(run.code != 0 for run in runs):
+            output = "\n".join(run.output for run in runs)
+            raise RuntimeError(f"the tests must pass before a rule is removed:\n{output}")
         yield from pool.map(judge, mutants, modules)
-    finally:
-        pool.shutdown(cancel_futures=True)  # an interrupt waits only for the runs in progress
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -205,7 +252,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not mutants:
         parser.error(f"no mutant matches any of {chosen.only}")
     survived = 0
-    with tempfile.TemporaryDirectory(prefix="timeball-mutants-") as directory:
+    with TemporaryDirectory(prefix="timeball-mutants-") as directory:
         try:
             copies = [Copy(Path(directory) / str(number)) for number in range(chosen.jobs)]
             for one in judge_all(mutants, copies, chosen.limit_s):

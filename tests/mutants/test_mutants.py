@@ -125,3 +125,14 @@ def test_runner_aborts_when_tests_fail_without_any_mutation(tmp_path: Path):
     (copy.root / mutant.file).write_text(copy.mutated(mutant), "utf-8")
     with pytest.raises(RuntimeError, match="must pass before"):
         next(iter(judge_all([mutant], [copy], limit_s=30.0)))
+
+
+@pytest.mark.slow
+def test_runner_applies_a_mutant_in_one_fork_only(copy: Copy, monkeypatch: pytest.MonkeyPatch):
+    mutant = BY_NAME["half-is-a-majority"]
+    node_ids = mutant.node_ids(ROOT)
+    monkeypatch.delattr(Copy, "test")  # no second run in a new process
+    with copy.collected(node_ids):
+        assert copy.test_in_fork(node_ids, 60.0).code == 0
+        assert copy.judge(mutant, copy.mutated(mutant), limit_s=60.0).caught
+        assert copy.test_in_fork(node_ids, 60.0, mutant.place).code == 0
