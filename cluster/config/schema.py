@@ -141,6 +141,7 @@ class SingleSignOn(ConfigSection, frozen=True):
     groups_claim: Text = "groups"
     sign_out_url: str | None = None
     grants: tuple[Grant, ...] = ()
+    trusted_clients: tuple[Text, ...] = ()
 
 
 class Auth(ConfigSection, frozen=True):

@@ -144,6 +144,8 @@ def _sign_on_errors(settings: Settings) -> Iterator[tuple[str, str]]:
         yield "keys_file", "a node makes no outgoing calls; download the keys, and give the path"
     if sso.sign_out_url is not None and not re.match("/|https?://", sso.sign_out_url):
         yield "sign_out_url", "expected a URL, or a path such as /oauth2/sign_out"
+    if any("*" in client for client in sso.trusted_clients):
+        yield "trusted_clients", "expected exact client ids, without wildcards"
     if not sso.grants:
         yield "grants", "add an [[auth.sso.grants]] table, or nobody could sign in"
     for index, grant in enumerate(sso.grants):

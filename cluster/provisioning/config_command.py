@@ -114,6 +114,7 @@ def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
     yield "api keys", "not required" if settings.auth is None else "required"
     if settings.auth is not None and (sso := settings.auth.sso) is not None:
         yield "sign-on", f"tokens of {sso.issuer} for {sso.audience}, in the header {sso.header}"
+        yield "  clients", ", ".join((sso.audience, *sso.trusted_clients))
         for grant in sso.grants:
             who = ", ".join((*grant.groups, *grant.people))
             yield f"  {grant.role}", f"{who} in {', '.join(grant.queues) or 'all queues'}"

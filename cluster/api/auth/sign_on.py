@@ -28,6 +28,8 @@ MAX_CACHED_TOKENS = 1_000
 MAX_NAME_CHARS = 254
 CLOCK_SKEW_S = 60
 """How far the issuer's clock may be ahead. Expiry has no such allowance."""
+_CLIENT_CLAIMS = ("azp", "client_id", "appid", "cid")
+"""Where OpenID Connect, RFC 9068, Entra v1 and Okta name the client that received a token."""
 _MISMATCH = "sign in through this cluster's proxy, or correct auth.sso.{}"
 
 
@@ -37,7 +39,7 @@ class _Validity(msgspec.Struct):
 
 
 class _Session(NamedTuple):
-    """The facts of a token whose signature, issuer and audience are right."""
+    """The facts of a token whose signature, issuer, audience and client are right."""
 
     name: str
     grants: tuple[Grant, ...]
@@ -100,13 +102,13 @@ class SignOn:
         except (jwt.PyJWTError, msgspec.ValidationError) as error:
             remedy = "sign in again, or check that the proxy passes on the issuer's ID token"
             raise _refused(f"is invalid ({clip(str(error), 200)}): {remedy}") from None
+        _check_client(claims, sso)
         name = _claim(claims, sso.name_claim)
         if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
             raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
         if sso.name_claim == "email" and claims.get("email_verified") in (False, "false"):
             raise _refused("has an email address that is not verified: verify it with the issuer")
-        found = _claim(claims, sso.groups_claim)
-        groups = found if isinstance(found, list) else [found]
+        groups = _as_list(_claim(claims, sso.groups_claim))
         grants = tuple(
             grant
             for grant in sso.grants
@@ -135,6 +137,25 @@ class SignOn:
             "is not signed by a key in auth.sso.keys_file; if the issuer has a new key, update"
             " that file on every node"
         )
+
+
+def _check_client(claims: dict[str, Any], sso: SingleSignOn) -> None:
+    """Refuse a token that another application received (OpenID Connect Core, 3.1.3.7).
+
+    The audience does not prove that: Keycloak adds every client in which the person has a role.
+    A token that names no client may have been issued to any of its audiences.
+    """
+    for claim in [name for name in _CLIENT_CLAIMS if claims.get(name) is not None] or ["aud"]:
+        for client in _as_list(claims[claim]):
+            if client not in (sso.audience, *sso.trusted_clients):
+                raise _refused(
+                    f"was issued to another application ({claim} {clip(repr(client), 200)}): sign"
+                    " in through this cluster's proxy, or add it to auth.sso.trusted_clients"
+                )
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
 
 
 def _claim(claims: dict[str, Any], name: str) -> Any:

@@ -2,7 +2,8 @@
 
 from mutants.mutant import Mutant
 
-SIGN_ON = "cluster/api/auth/sign_on.py::SignOn"
+MODULE = "cluster/api/auth/sign_on.py"
+SIGN_ON = f"{MODULE}::SignOn"
 PERSON = "cluster/api/auth/people.py::Person"
 
 TOKENS = ["test_only_a_current_token_of_the_issuer_for_this_audience_is_accepted"]
@@ -63,5 +64,21 @@ RULES = (
         "all(map(in_scope(queues), self.scope.patterns))",
         "True",
         ["test_further_permission_of_a_request_must_hold_in_all_its_queues"],
+    ),
+    Mutant(
+        "sign-on-client-unchecked",
+        "A token of another application is refused.",
+        f"{SIGN_ON}._verify",
+        "_check_client(claims, sso)",
+        "pass",
+        ["test_token_that_was_issued_to_another_application_is_refused"],
+    ),
+    Mutant(
+        "sign-on-further-audience-unchecked",
+        "If a token names no client, all its audiences must be trusted.",
+        f"{MODULE}::_check_client",
+        ' or ["aud"]',
+        "",
+        ["test_token_that_was_issued_to_another_application_is_refused"],
     ),
 )

@@ -61,6 +61,34 @@ async def test_only_a_current_token_of_the_issuer_for_this_audience_is_accepted(
         assert await status(nodes, accepted) == 200
 
 
+OF_THE_WIKI = [
+    {"aud": ["timeball", "account"], "azp": "wiki"},
+    {"aud": ["timeball", "wiki"]},
+    {"azp": "timeball", "client_id": "wiki"},
+    *({claim: "wiki"} for claim in ("azp", "appid", "cid", "client_id")),
+]
+
+
+@virtual
+async def test_token_that_was_issued_to_another_application_is_refused(tmp_path):
+    nodes = await start(tmp_path)
+    for claims in (*OF_THE_WIKI, {"azp": ["wiki"]}):
+        reply = await nodes.ask(PROVIDER.token("admin", **claims), "GET", "/v1/apikeys")
+        assert reply.status == 401, claims
+        assert re.search(r"'wiki'.*auth\.sso\.trusted_clients", reply.body["detail"])
+    own = PROVIDER.token("admin", aud=["timeball", "account"], azp="timeball")
+    assert await status(nodes, own) == 200
+
+
+@virtual
+async def test_token_of_a_trusted_client_is_accepted_if_it_is_for_this_audience(tmp_path):
+    nodes = await start(tmp_path, "trusted_clients = ['wiki']")
+    for claims in (*OF_THE_WIKI, {"azp": "timeball"}):
+        assert await status(nodes, PROVIDER.token("admin", **claims)) == 200, claims
+    for claims in ({"aud": "wiki", "azp": "wiki"}, {"azp": "shop"}, {"azp": ""}):
+        assert await status(nodes, PROVIDER.token("admin", **claims)) == 401, claims
+
+
 @virtual
 async def test_reader_of_all_queues_who_operates_one_operates_only_that_one(tmp_path):
     nodes = await start(tmp_path)
@@ -166,6 +194,7 @@ async def test_key_with_the_role_operate_needs_feature_level_14():
         ('groups = ["staff"]', "", None, "grants[0]: give groups or people"),
         ('["staff"]', '["team-*"]', None, "are exact names"),
         ("'keys.json'", "'https://id.example.com/k'", None, "no outgoing calls"),
+        ("keys_file", "trusted_clients = ['*']\nkeys_file", None, "exact client ids"),
         ("'keys.json'", "'missing.json'", None, "No such file"),
         ("", "", [{"kty": "oct", "k": "c2VjcmV0"}], "private or shared key"),
         ("", "", [{"kty": "RSA"}, {}], "no RSA, EC or EdDSA key"),
