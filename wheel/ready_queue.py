@@ -112,9 +112,9 @@ class _Lane(Generic[T]):
         return bool(heap) and (not fifo or heap[0] < _heap_item(fifo[0]))
 
 
-def next_partition(occupied: int, turn: int) -> int:
+def next_partition(occupied: int, cursor: int) -> int:
     """Return the next occupied partition in round-robin order, wrapping around."""
-    remaining = occupied >> turn << turn or occupied
+    remaining = occupied >> cursor << cursor or occupied
     return (remaining & -remaining).bit_length() - 1
 
 
@@ -145,7 +145,7 @@ class ReadyQueue(Generic[T]):
         # which partition's turn it is. A lane takes 700 bytes, so it is created on first use.
         self._lanes: list[list[_Lane[T] | None]] = [_UNUSED] * PRIORITIES
         self._occupied = [0] * PRIORITIES
-        self._turns = [0] * PRIORITIES
+        self._cursors = [0] * PRIORITIES
         self._entries = 0  # in all lanes, including discarded items
         self._pushes = 0
 
@@ -197,7 +197,7 @@ class ReadyQueue(Generic[T]):
         """Return (negated priority, due time, sequence) of the next item, or None if empty."""
         for priority in range(PRIORITIES - 1, -1, -1):
             while occupied := self._occupied[priority]:
-                head = self.lane_head(priority, next_partition(occupied, self._turns[priority]))
+                head = self.lane_head(priority, next_partition(occupied, self._cursors[priority]))
                 if head is not None:
                     return -priority, head[0], head[1]
         return None
@@ -258,10 +258,10 @@ class ReadyQueue(Generic[T]):
     def _take_from_priority(self, priority: int, limit: int, taken: list[T]) -> None:
         """Take round-robin from one priority's partitions until `taken` has `limit` items."""
         lanes, waiting = self._lanes[priority], self._waiting
-        occupied, turn = self._occupied[priority], self._turns[priority]
+        occupied, cursor = self._occupied[priority], self._cursors[priority]
         entries = self._entries
         while occupied and len(taken) < limit:
-            partition = next_partition(occupied, turn)
+            partition = next_partition(occupied, cursor)
             lane = lanes[partition]
             assert lane is not None, "an occupied partition has a lane"
             fifo, heap = lane.fifo, lane.heap
@@ -273,8 +273,8 @@ class ReadyQueue(Generic[T]):
             if waiting.get(item) is entry:
                 del waiting[item]
                 taken.append(item)
-                turn = partition + 1
-        self._occupied[priority], self._turns[priority] = occupied, turn
+                cursor = partition + 1
+        self._occupied[priority], self._cursors[priority] = occupied, cursor
         self._entries = entries
 
     def _is_stale(self, entry: _Entry) -> bool:

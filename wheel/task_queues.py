@@ -22,12 +22,12 @@ class _Selection(Generic[T]):
     """The queues that one set of tasks may take from, read as if they were one queue."""
 
     def __init__(
-        self, tasks: Tasks, queues: list[tuple[str, ReadyQueue[T]]], turns: list[int]
+        self, tasks: Tasks, queues: list[tuple[str, ReadyQueue[T]]], cursors: list[int]
     ) -> None:
         self.tasks: Final = tasks
         self.count = 0
         self._queues: Final = queues
-        self._turns: Final = turns
+        self._cursors: Final = cursors
         self._occupied = [0] * PRIORITIES
         self._heads: dict[int, list[tuple[int, int, int]]] = {}
         """By priority and partition: a heap of (due time, sequence, number of the queue)."""
@@ -53,7 +53,7 @@ class _Selection(Generic[T]):
                 number = heads[0][2]
                 task, queue = self._queues[number]
                 taken.append(queue.pop_lane(priority, partition))
-                self._turns[priority] = partition + 1
+                self._cursors[priority] = partition + 1
                 head = queue.lane_head(priority, partition)
                 if head is not None:
                     heapreplace(heads, (head[0], head[1], number))
@@ -67,7 +67,7 @@ class _Selection(Generic[T]):
     def _next(self, priority: int) -> int:
         """Return the partition whose turn it is; -1 if the priority has no item."""
         while occupied := self._occupied[priority]:
-            partition = next_partition(occupied, self._turns[priority])
+            partition = next_partition(occupied, self._cursors[priority])
             if self._heads_of(priority, partition):
                 return partition
             self._occupied[priority] = occupied & ~(1 << partition)
@@ -101,7 +101,7 @@ class TaskQueues(Generic[T]):
         self.named: Final[dict[str, ReadyQueue[T]]] = {}
         """The queues of the tasks that have items. Both attributes are read-only to callers."""
         self._selection: _Selection[T] | None = None
-        self._turns: dict[Tasks, list[int]] = {}
+        self._cursors: dict[Tasks, list[int]] = {}
         """Round-robin positions. If claims for different tasks shared them, those of one task could
         keep resetting the position, and starve a partition of another."""
 
@@ -202,10 +202,10 @@ class TaskQueues(Generic[T]):
             for task, queue in self.named.items():
                 if tasks is None or task in tasks:
                     queues.append((task, queue))
-            turns = self._turns.get(tasks)
-            if turns is None:
-                if len(self._turns) >= _MAX_ROUND_ROBINS:
-                    del self._turns[next(iter(self._turns))]
-                turns = self._turns[tasks] = [0] * PRIORITIES
-            selection = self._selection = _Selection(tasks, queues, turns)
+            cursors = self._cursors.get(tasks)
+            if cursors is None:
+                if len(self._cursors) >= _MAX_ROUND_ROBINS:
+                    del self._cursors[next(iter(self._cursors))]
+                cursors = self._cursors[tasks] = [0] * PRIORITIES
+            selection = self._selection = _Selection(tasks, queues, cursors)
         return selection

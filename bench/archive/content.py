@@ -27,7 +27,7 @@ from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.storage import contents, database
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.search.hashing import Entries
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
@@ -46,7 +46,7 @@ _ARCHIVED_PER_ENTRY, _PENDING_PER_ENTRY = 2_500, 250
 FIRST_ORDER, _FIRST_PENDING_ORDER = 10_000_000, 900_000_000
 _COST_EXECUTIONS, _COST_ROUNDS = 100_000, 3
 _OPTIONS = Options(task="charge")
-_LIMITS = commands.Limits(7 * 86_400_000, 2**40, 30)
+_LIMITS = commands.RetentionSettings(7 * 86_400_000, 2**40, 30)
 
 
 def _payload(order: int) -> dict[str, Any]:
@@ -79,7 +79,7 @@ def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
 def _archive(directory: Path, changes: Iterator[commands.Write]) -> int:
     """Write an archive, and return the bytes that it uses."""
     directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with closing(Engine()) as engine:
+    with closing(StorageEngine()) as engine:
         engine.change(commands.Open(str(directory), _LIMITS))
         for write in changes:
             if isinstance(reply := engine.change(write), commands.Failure):

@@ -39,7 +39,7 @@ RUNAWAY = "runaway"
 QUEUES = (ITEMS, LIMITED, RELAYED, RUNAWAY, NOTIFICATION_QUEUE, numbered_jobs.QUEUE, shop.QUEUE)
 
 
-def patient_client(urls: list[str], api_key: str | None = None) -> Client:
+def retrying_client(urls: list[str], api_key: str | None = None) -> Client:
     """Return a client whose calls outlast every fault."""
     return Client(urls, api_key=api_key, timeout_ms=TIMEOUT_MS)
 
@@ -186,7 +186,7 @@ class Features:
     async def _use_key(self, number: int) -> None:
         name = f"key-{number}"
         key = await self._client.create_api_key(name, "submit", queues=ITEMS)
-        async with patient_client(self._urls, key.key) as limited:
+        async with retrying_client(self._urls, key.key) as limited:
             await limited.create(queue=ITEMS, payload={"item": name}, retry=RETRY)
             self.expected.items[name] = ("api_keys", "succeeded")
             self.expected.items[f"{name}-denied"] = ("api_keys", None)

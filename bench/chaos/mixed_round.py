@@ -13,7 +13,7 @@ from typing import NamedTuple
 from timeball.bench.chaos import feature_worker, load
 from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans, scan_node
 from timeball.bench.chaos.checkers import RULES
-from timeball.bench.chaos.features import QUEUES, Features, patient_client
+from timeball.bench.chaos.features import QUEUES, Features, retrying_client
 from timeball.bench.chaos.nemesis import Nemesis
 from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.pressure import Pressure
@@ -86,7 +86,7 @@ class MixedRound(Round):
         runner, urls = self._runner, self._cluster.client_urls
         by_name = self._cluster.client_urls_by_name
         answer_ms = 1_000 if self._mix.has_faults else 5_000
-        client = await runner.enter_async_context(patient_client(urls))
+        client = await runner.enter_async_context(retrying_client(urls))
         nodes = {
             name: await runner.client([by_name[name]], timeout_ms=answer_ms) for name in by_name
         }
@@ -155,7 +155,7 @@ class MixedRound(Round):
 
     async def _audit_node(self, name: str) -> list[FoundExecution]:
         url, derived = self._cluster.url(name), self._expected.finding("derived")
-        async with patient_client([url]) as node, self._cluster.session() as session:
+        async with retrying_client([url]) as node, self._cluster.session() as session:
             queues = (RECORDED_QUEUE, *QUEUES)
             scan = await scan_node(name, node, queues, self._expected, self._began_ms)
             failures = (await scrape(session, url)).get(DERIVED_FAILURES)

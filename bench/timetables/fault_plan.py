@@ -32,14 +32,14 @@ def plan_faults(
     The three kinds alternate. The seed determines the first kind and each fault's duration.
     """
     rng = random.Random(seed)
-    turns = ["kill_leader", "freeze_leader", "cut"]
-    rng.shuffle(turns)
+    rotation = ["kill_leader", "freeze_leader", "cut"]
+    rng.shuffle(rotation)
     spacing_ms = spacing_s * 1000
     first_ms = (from_ms + BEFORE_MS) // spacing_ms * spacing_ms + spacing_ms
     for place, mark_ms in enumerate(range(first_ms, until_ms, spacing_ms)):
-        kind = turns[place % len(turns)]
+        kind = rotation[place % len(rotation)]
         if kind == "cut":
-            kind = CUTS[place // len(turns) % len(CUTS)]
+            kind = CUTS[place // len(rotation) % len(CUTS)]
         # Each minute swaps the sides, so one may come twice in a row. Minutes count from the first
         # mark: however short a run is, and whenever it begins, it meets both.
         minute, into_ms = divmod(mark_ms - first_ms, 60_000)

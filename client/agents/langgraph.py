@@ -47,7 +47,7 @@ try:
     from langgraph.prebuilt import ToolNode
     from pydantic import BaseModel
 
-    from timeball.client.agents.langgraph_values import Codec, leaves, tokens_of
+    from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"this module needs pip install '.[langgraph]', run in a clone of Timeball ({error})",
@@ -510,7 +510,7 @@ class _Request:
         extras = response.additional_kwargs
         if isinstance(parsed := extras.get("parsed"), BaseModel):  # its parser also takes a dict
             extras["parsed"] = parsed.model_dump(mode="json", by_alias=True)
-        return {"prompt": self._prompt, "response": Codec().dump(response)}
+        return {"prompt": self._prompt, "response": ResultCodec().dump(response)}
 
     def load(self, stored: Any) -> Any:
         """The calls of one node are numbered in their order, which threads may not repeat."""
@@ -519,7 +519,7 @@ class _Request:
                 "a node calls models several times, and this replay would get the answer to "
                 "another prompt; build prompts from checkpoints, and give each thread a run.scope"
             )
-        return Codec().load(stored["response"])
+        return ResultCodec().load(stored["response"])
 
 
 # --- tools -----------------------------------------------------------------------------------
@@ -538,7 +538,7 @@ class _DurableTool(_Tool):
         with _tool_scope(self, input) as is_stored:
             if not is_stored:
                 return invoke()
-            codec = Codec(input)
+            codec = ResultCodec(input)
             return _returned(codec.load(calls.checkpoint_sync("result", call)))
 
     async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
@@ -553,7 +553,7 @@ class _DurableTool(_Tool):
         with _tool_scope(self, input) as is_stored:
             if not is_stored:
                 return await invoke()
-            codec = Codec(input)
+            codec = ResultCodec(input)
             return _returned(codec.load(await calls.checkpoint("result", call)))
 
 

@@ -47,11 +47,11 @@ def leaves(value: object) -> Iterator[object]:
 
 def tokens_of(stored: Any) -> int:
     """Return the tokens that the stored call of a model has used; 0 if they are unknown."""
-    usage = getattr(Codec().load(stored["response"]), "usage_metadata", None) or {}
+    usage = getattr(ResultCodec().load(stored["response"]), "usage_metadata", None) or {}
     return int(usage.get("total_tokens", 0))
 
 
-class Codec:
+class ResultCodec:
     """Stores the result of one call. `given` is what a tool was called with."""
 
     def __init__(self, given: object = None) -> None:

@@ -29,10 +29,10 @@ from timeball.client.messages import (
 )
 from timeball.client.store import copies, references
 from timeball.client.store.access import (
-    Attempt,
-    Limits,
+    GiveUpPolicy,
     Runner,
     StoreAccess,
+    StoreAttempt,
     StoreHealth,
     start_in_thread,
     wait_in_loop,
@@ -55,7 +55,7 @@ _MAX_REMEMBERED = 10_000
 MAX_SEARCH_MS = 3_600_000
 _MAX_INLINE_REQUEST_BYTES = messages.MAX_BODY_BYTES - SMALL_VALUE_BYTES
 _VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
-_LIMITS: ContextVar[Limits | None] = ContextVar("timeball_store_limits", default=None)
+_GIVE_UP: ContextVar[GiveUpPolicy | None] = ContextVar("timeball_store_give_up", default=None)
 """Replaces the client's time limit for the store; see `_limited`."""
 
 
@@ -87,13 +87,13 @@ class StoreCalls(BaseClient):
         if not is_reference(value):
             return value
         if digest := references.target_of(value)[0]:
-            limits = self._limits(self._policy.now_ms() + self.timeout_ms)
-            if (store := await self._find_store(limits.by_ms)) is None:
+            give_up = self._give_up_policy(self._policy.now_ms() + self.timeout_ms)
+            if (store := await self._find_store(give_up.by_ms)) is None:
                 raise errors.StoredValueLost(
                     "the value is not lost, but it is in an object store, and this process has "
                     f"none: {HOW_TO_SET}, the same as where the value was written"
                 )
-            access = self._access(store, limits)
+            access = self._access(store, give_up)
             data = [await copies.read(access, digest)]  # the thread may outlive its work
             value = await access.compute(lambda: msgspec.msgpack.decode(data.pop()))
         literal = references.target_of(value)[1] if is_reference(value) else None
@@ -113,7 +113,7 @@ class StoreCalls(BaseClient):
         """Return the view of an execution or a step with its result in place of a reference."""
         if not is_reference(view.result):
             return view
-        with _limited(self._limits(by_ms or self._policy.now_ms() + self.timeout_ms)):
+        with _giving_up(self._give_up_policy(by_ms or self._policy.now_ms() + self.timeout_ms)):
             result, types = messages.split_result(await self.load(view.result))
         return replace(view, result=result, result_types=types)
 
@@ -144,7 +144,7 @@ class StoreCalls(BaseClient):
         sweep = await self._new_sweep(store)
         if adopt is not None:
             await sweep.adopt(adopt)
-        await sweep.take_turn(1)  # it shows whether the bucket keeps versions
+        await sweep.begin_pass(1)  # it shows whether the bucket keeps versions
         return await self._sweep(sweep)
 
     async def reset_stores(self) -> messages.StoreUses:
@@ -155,8 +155,8 @@ class StoreCalls(BaseClient):
         return await self._call(HttpCall("DELETE", "/v1/store/uses", messages.StoreUses))
 
     async def _new_sweep(self, store: Store) -> Sweep:
-        limits = Limits(each_ms=self.timeout_ms, retries_refusals=False)
-        access = self._access(store, limits, StoreHealth())  # no job waits for it
+        give_up = GiveUpPolicy(each_ms=self.timeout_ms, retries_refusals=False)
+        access = self._access(store, give_up, StoreHealth())  # no job waits for it
         return Sweep(access, await self._store_info(), self._unwritten_notes)
 
     async def _sweep(self, sweep: Sweep, search_ms: int = MAX_SEARCH_MS) -> StoreCleaned:
@@ -224,7 +224,7 @@ class StoreCalls(BaseClient):
         is_too_large = sum(map(len, fields.values())) > _MAX_INLINE_REQUEST_BYTES
         inline_bytes = SMALL_VALUE_BYTES if is_private or is_too_large else store.inline_bytes
         found = Extraction(moves=True, escapes=escapes, inline_bytes=inline_bytes)
-        access = self._access(store, self._limits(by_ms))
+        access = self._access(store, self._give_up_policy(by_ms))
         await self._warn_if_foreign(access, info)
         changed = await access.compute(partial(found.request, fields))
         for digest, data in found.objects.items():
@@ -304,18 +304,18 @@ class StoreCalls(BaseClient):
         except (errors.NotFound, errors.Conflict):  # a node runs an earlier release
             return None
 
-    def _limits(self, by_ms: int | None) -> Limits:
-        return _LIMITS.get() or Limits(by_ms)
+    def _give_up_policy(self, by_ms: int | None) -> GiveUpPolicy:
+        return _GIVE_UP.get() or GiveUpPolicy(by_ms)
 
     def _access(
-        self, store: Store, limits: Limits, health: StoreHealth | None = None
+        self, store: Store, give_up: GiveUpPolicy, health: StoreHealth | None = None
     ) -> StoreAccess:
         wait = wait_in_thread if self._is_blocking else wait_in_loop
         in_loop = not self._is_blocking and self.surroundings.elsewhere is nullcontext
         runner = Runner(self._policy, self._start_attempt, wait, self._pause, in_loop)
-        return StoreAccess(store, runner, health or self._store_health, limits)
+        return StoreAccess(store, runner, health or self._store_health, give_up)
 
-    def _start_attempt(self, attempt: Attempt[Any]) -> None:
+    def _start_attempt(self, attempt: StoreAttempt[Any]) -> None:
         if self.surroundings.elsewhere is nullcontext:
             start_in_thread(attempt)
         else:  # time is virtual, and threads would vary the order
@@ -330,14 +330,14 @@ class StoreCalls(BaseClient):
 
 
 @contextmanager
-def _limited(limits: Limits) -> Iterator[None]:
-    """Apply limits to the transfers of a block, instead of the client's time limit for each."""
-    token = _LIMITS.set(limits)
+def _giving_up(give_up: GiveUpPolicy) -> Iterator[None]:
+    """Apply a policy to the transfers of a block, instead of the client's time limit for each."""
+    token = _GIVE_UP.set(give_up)
     try:
         yield
     finally:
         with suppress(ValueError):  # the garbage collector has closed its coroutine
-            _LIMITS.reset(token)
+            _GIVE_UP.reset(token)
 
 
 def holds_values(item: object) -> bool:
@@ -356,11 +356,11 @@ async def persistently(
     transfer: Callable[[], Awaitable[T]],
     check: Callable[[bool], object] = lambda _: None,
 ) -> T:
-    """Repeat a transfer until it succeeds or cannot, however long it takes. See `Limits.check`."""
+    """Repeat a transfer until it succeeds or cannot, however long it takes; see `GiveUpPolicy`."""
     failures = 0
     while True:
         try:
-            with _limited(Limits(check=check)):
+            with _giving_up(GiveUpPolicy(check=check)):
                 return await transfer()
         except (errors.InvalidRequest, errors.StoredValueLost, *errors.ACCESS_ERRORS):
             raise

@@ -24,13 +24,13 @@ from timeball.client.durable.methods.job_waits import JobWait
 from timeball.client.durable.methods.new_changes import stop_if_unreached
 from timeball.client.durable.methods.requests import REQUEST_CALLS, ask
 from timeball.client.durable.observed.introspection import calling_line
-from timeball.client.durable.record.calls import CALLS, Awaited, DurableCall, ReceiveCall
+from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCall, ReceiveCall
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.raised import Raised
 from timeball.client.durable.record.table import CheckpointTable, copied
-from timeball.client.durable.record.writers import Writer, writer_over
+from timeball.client.durable.record.writers import RunWriter, writer_over
 from timeball.client.durable.replay.interruptions import CANCELLED, Interruptions
 from timeball.client.durable.replay.time_limits import TimeLimit
 from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
@@ -62,7 +62,7 @@ def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> Du
 class DurableRun:
     """The durable calls of one lease. Any thread may make them."""
 
-    def __init__(self, writer: Writer, context: ExecutionContext) -> None:
+    def __init__(self, writer: RunWriter, context: ExecutionContext) -> None:
         self._writer = writer
         self._context = context
         self._decision = decision = Decision(context)
@@ -71,7 +71,7 @@ class DurableRun:
         self._interruptions = Interruptions(context, self._table, writer.clock)
         self._waits = Waits(writer, context, decision, self._table, self._interruptions)
         self.scopes = self._waits.scopes
-        self._interruptions.on_expiry = self._waits.turns.note_expiry
+        self._interruptions.on_expiry = self._waits.sequencer.note_expiry
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
         delivered = context.delivery.durable
         self._pinned_to = "" if delivered is None else delivered.pinned_to
@@ -96,11 +96,13 @@ class DurableRun:
         if blocking:
             return run_sync(self._call_runner.perform(call, blocking))
         self._unawaited[call.name] = None
-        return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name), call)
+        return CallCoroutine(
+            partial(self._awaited, call), partial(self._forgotten, call.name), call
+        )
 
     def first(self, waits: Sequence[object], blocking: bool) -> Any:
         """Make the calls of `first`. Return the outcome with `blocking`, and else a coroutine."""
-        taken = [each.take_wait() if isinstance(each, Awaited) else None for each in waits]
+        taken = [each.take_wait() if isinstance(each, CallCoroutine) else None for each in waits]
         calls = [call for call in taken if call is not None]
         if not calls or len(calls) < len(waits):
             self._decision.fail(
@@ -118,7 +120,7 @@ class DurableRun:
             self._unawaited.pop(names[0], None)
             return self._call_runner.first(calls, blocking)
 
-        return Awaited(start, partial(self._forgotten, names[0]))
+        return CallCoroutine(start, partial(self._forgotten, names[0]))
 
     @property
     def acquisitions(self) -> Acquisitions:
@@ -143,7 +145,7 @@ class DurableRun:
             return answer
 
         self._unawaited[name] = None
-        return Awaited(answered, partial(self._forgotten, name))
+        return CallCoroutine(answered, partial(self._forgotten, name))
 
     def receive_request(self, blocking: bool, name: str, *args: Any) -> Any:
         """Make the call of `receive_request`, whose reply has the same form."""
@@ -321,7 +323,7 @@ class DurableRun:
         self._interruptions.rewind()
         self._call_runner.begin()
         self._table.streams.rewind()
-        self._waits.turns.rewind()
+        self._waits.sequencer.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
     def _awaited(self, call: DurableCall) -> Coroutine[Any, Any, Any]:

@@ -11,7 +11,11 @@ from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.definitions.times import Duration, ScheduleWarning, caller_level, duration_ms
-from timeball.client.handlers.limit_methods import BlockingLimitCalls, LimitCalls, RunLimits
+from timeball.client.handlers.limit_methods import (
+    BlockingNamedLimitMethods,
+    NamedLimitMethods,
+    RunLimits,
+)
 from timeball.client.handlers.request_methods import BlockingRequestCalls, RequestMethods
 from timeball.client.messages import MAX_DELAY_MS, Delivery, JobCreated, NewJob, Suspension
 from timeball.client.messages.durations import either
@@ -140,7 +144,7 @@ class Durable(Protocol):
     def rewind(self) -> None: ...
 
 
-class DurableMethods(RequestMethods, LimitCalls):
+class DurableMethods(RequestMethods, NamedLimitMethods):
     """The methods of `ExecutionContext` for durable tasks."""
 
     __slots__ = ()
@@ -388,7 +392,7 @@ class DurableMethods(RequestMethods, LimitCalls):
         return inside[0].key_of(inside[1])
 
 
-class BlockingCalls(BlockingRequestCalls, BlockingLimitCalls):
+class BlockingCalls(BlockingRequestCalls, BlockingNamedLimitMethods):
     """`ExecutionContext.sync`: the durable calls of a handler in a thread or process."""
 
     __slots__ = ()

@@ -21,7 +21,7 @@ TICKS = count()
 """Orders the timers, the tasks and the durable calls of handlers."""
 
 
-class Origin(NamedTuple):
+class TaskOrigin(NamedTuple):
     """The handler's own task, the task that started this one, and `TICKS` and `SCOPE` then.
 
     The references are weak because those tasks can reach this one, which is the key in `ORIGINS`.
@@ -33,16 +33,16 @@ class Origin(NamedTuple):
     scope: Scope | None = None
 
 
-class Family(WeakSet[asyncio.Task[Any]]):
+class TaskFamily(WeakSet[asyncio.Task[Any]]):
     """The tasks that one handler has started."""
 
     steps = 0
     """How often one of them has begun, been resumed or been cancelled."""
 
 
-ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
+ORIGINS: WeakKeyDictionary[asyncio.Task[Any], TaskOrigin] = WeakKeyDictionary()
 """Of the tasks that handlers have started."""
-FAMILIES: WeakKeyDictionary[asyncio.Task[Any], Family] = WeakKeyDictionary()
+FAMILIES: WeakKeyDictionary[asyncio.Task[Any], TaskFamily] = WeakKeyDictionary()
 """The same tasks, by their handler's own task."""
 
 
@@ -85,9 +85,9 @@ class _TaskFactory:
             root = ref(parent) if origin is None else origin.root
             context = options.get("context")
             scope = SCOPE.get() if context is None else context.get(SCOPE)
-            ORIGINS[task] = Origin(root, ref(parent), tick, scope)
+            ORIGINS[task] = TaskOrigin(root, ref(parent), tick, scope)
             if (family := FAMILIES.get(first := root() or parent)) is None:
-                family = FAMILIES[first] = Family()
+                family = FAMILIES[first] = TaskFamily()
             family.add(task)
             contained.family = family
         return task
@@ -105,7 +105,7 @@ class _Contained(Coroutine[Any, Any, Any]):
 
     def __init__(self, coroutine: Any) -> None:
         self._coroutine = coroutine
-        self.family: Family | None = None
+        self.family: TaskFamily | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)

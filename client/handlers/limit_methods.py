@@ -72,7 +72,7 @@ class _HasLimits(Protocol):
     def acquisitions(self) -> RunLimits: ...
 
 
-class LimitCalls:
+class NamedLimitMethods:
     """A base of `ExecutionContext`."""
 
     __slots__ = ()
@@ -110,12 +110,12 @@ class LimitCalls:
         return self.limit_holder().hold(limit, until, False)
 
 
-class BlockingLimitCalls:
+class BlockingNamedLimitMethods:
     """A base of `BlockingCalls`."""
 
     __slots__ = ("_context",)
 
-    def __init__(self, durable: LimitCalls) -> None:
+    def __init__(self, durable: NamedLimitMethods) -> None:
         """`durable` is the context. Its durable state starts with the first call that needs it."""
         self._context = durable
 

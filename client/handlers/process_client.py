@@ -58,7 +58,7 @@ class ChildCalls:
         self._waiting.pop(reply.number).set_result(reply.outcome)
 
 
-class WorkerCalls:
+class ProxiedCalls:
     """The worker's side, for one attempt: starts calls without blocking, and sends the replies."""
 
     def __init__(self, target: ProxyTarget, send: Callable[[ClientReply], None]) -> None:

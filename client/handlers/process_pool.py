@@ -42,7 +42,7 @@ from timeball.client.handlers.context import ExecutionContext, WorkerAccess, pos
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.outcomes import Failed, RemoteError
-from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
+from timeball.client.handlers.process_client import ClientCall, ClientReply, ProxiedCalls
 from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
 from timeball.client.messages import Suspension
 from timeball.client.transport import guards
@@ -244,7 +244,7 @@ class _Process:
         target: ProxyTarget,
     ) -> Finished:
         """Send a delivery and wait for its outcome, serving the handler. Raises `ProcessDied`."""
-        calls = WorkerCalls(target, self._reply)
+        calls = ProxiedCalls(target, self._reply)
         try:
             self._pipe.send(run)
             with context.interrupted.calling(partial(self._interrupt, context, loop)):

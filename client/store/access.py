@@ -48,10 +48,10 @@ class StoreUnavailable(Unavailable):
     """The object store, and not the cluster, has failed."""
 
 
-class Attempt(Generic[T]):
+class StoreAttempt(Generic[T]):
     """One request to the store."""
 
-    def __init__(self, work: Callable[[Attempt[T]], T]) -> None:
+    def __init__(self, work: Callable[[StoreAttempt[T]], T]) -> None:
         self.future: concurrent.futures.Future[T] = concurrent.futures.Future()
         self.steps = 0
         """Rises when it begins, and with its progress."""
@@ -91,16 +91,16 @@ class _Threads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: deque[Attempt[Any]] = deque()
-        self._active: set[Attempt[Any]] = set()
+        self._waiting: deque[StoreAttempt[Any]] = deque()
+        self._active: set[StoreAttempt[Any]] = set()
         self._threads = 0
 
-    def start(self, attempt: Attempt[Any]) -> None:
+    def start(self, attempt: StoreAttempt[Any]) -> None:
         with self._lock:
             self._waiting.append(attempt)
         self.set_aside(None)
 
-    def set_aside(self, attempt: Attempt[Any] | None, threads: int = 0) -> None:
+    def set_aside(self, attempt: StoreAttempt[Any] | None, threads: int = 0) -> None:
         with self._lock:
             self._threads += threads
             self._active.discard(attempt)
@@ -115,7 +115,7 @@ class _Threads:
                 threading.Thread(target=self._run, args=(first,), name=name, daemon=True).start()
                 self._threads += 1
 
-    def _run(self, attempt: Attempt[Any]) -> None:
+    def _run(self, attempt: StoreAttempt[Any]) -> None:
         try:
             attempt.run()
         finally:
@@ -125,18 +125,18 @@ class _Threads:
 _threads = PerProcess(_Threads)
 
 
-def start_in_thread(attempt: Attempt[Any]) -> None:
+def start_in_thread(attempt: StoreAttempt[Any]) -> None:
     """Start an attempt in one of this process's threads."""
     _threads.get().start(attempt)
 
 
-async def wait_in_loop(attempts: Sequence[Attempt[Any]], limit_ms: int) -> None:
+async def wait_in_loop(attempts: Sequence[StoreAttempt[Any]], limit_ms: int) -> None:
     """Wait until one of the attempts has ended, or the time has passed."""
     futures = [attempt.ended for attempt in attempts]
     await asyncio.wait(futures, timeout=limit_ms / 1_000, return_when=asyncio.FIRST_COMPLETED)
 
 
-async def wait_in_thread(attempts: Sequence[Attempt[Any]], limit_ms: int) -> None:
+async def wait_in_thread(attempts: Sequence[StoreAttempt[Any]], limit_ms: int) -> None:
     """Like `wait_in_loop`, but it blocks instead of suspending."""
     futures = [attempt.future for attempt in attempts]
     concurrent.futures.wait(futures, limit_ms / 1_000, concurrent.futures.FIRST_COMPLETED)
@@ -148,8 +148,8 @@ class Runner(NamedTuple):
     """How a client starts attempts, waits for them and pauses."""
 
     policy: Policy
-    start: Callable[[Attempt[Any]], None]
-    wait: Callable[[Sequence[Attempt[Any]], int], Awaitable[None]]
+    start: Callable[[StoreAttempt[Any]], None]
+    wait: Callable[[Sequence[StoreAttempt[Any]], int], Awaitable[None]]
     pause: Callable[[int], Awaitable[None]]
     is_in_real_loop: bool
 
@@ -178,7 +178,7 @@ class StoreHealth:
             log.warning("retrying a request for large values: %s", problem)
 
 
-class Limits(NamedTuple):
+class GiveUpPolicy(NamedTuple):
     """When a caller gives up. By default it never does."""
 
     by_ms: int | None = None
@@ -193,16 +193,18 @@ class Limits(NamedTuple):
 class StoreAccess:
     """The operations of a store for one caller. Each raises `StoreUnavailable` at its limit."""
 
-    def __init__(self, store: Store, runner: Runner, health: StoreHealth, limits: Limits) -> None:
+    def __init__(
+        self, store: Store, runner: Runner, health: StoreHealth, give_up: GiveUpPolicy
+    ) -> None:
         self.store = store
         self._backend = store.backend
         self._runner = runner
         self._health = health
-        self._limits = limits
+        self._give_up = give_up
 
-    def with_limits(self, limits: Limits) -> StoreAccess:
-        """Return an access to the same store with other limits."""
-        return StoreAccess(self.store, self._runner, self._health, limits)
+    def with_policy(self, give_up: GiveUpPolicy) -> StoreAccess:
+        """Return an access to the same store with another policy."""
+        return StoreAccess(self.store, self._runner, self._health, give_up)
 
     async def put(self, new_key: Callable[[], str], data: memoryview) -> bool:
         """Write an object, under a key for each attempt. Return what `Backend.put` does."""
@@ -220,7 +222,7 @@ class StoreAccess:
     async def get(self, key: str) -> memoryview | None:
         """Read an object. Return None if it does not exist."""
 
-        def get(attempt: Attempt[Any]) -> memoryview | None:
+        def get(attempt: StoreAttempt[Any]) -> memoryview | None:
             try:
                 return self._backend.get(key, attempt.progress)
             except FileNotFoundError:
@@ -241,18 +243,18 @@ class StoreAccess:
         return await asyncio.to_thread(work) if self._runner.is_in_real_loop else work()
 
     def _deadline(self) -> int | None:
-        by_ms, each_ms = self._limits.by_ms, self._limits.each_ms
+        by_ms, each_ms = self._give_up.by_ms, self._give_up.each_ms
         return by_ms if each_ms is None else self._runner.policy.now_ms() + each_ms
 
     async def _call(
-        self, operation: Operation, work: Callable[[Attempt[T]], T], size: int = 0
+        self, operation: Operation, work: Callable[[StoreAttempt[T]], T], size: int = 0
     ) -> T:
         runner, policy, by_ms = self._runner, self._runner.policy, self._deadline()
         began_ms = active_ms = retry_ms = policy.now_ms()
         stall_ms = STALL_MS if by_ms is None else min(STALL_MS, max((by_ms - began_ms) // 3, 100))
         stall_ms += size // _UPLOAD_BYTES_PER_MS
-        attempts: list[Attempt[T]] = []
-        latest: Attempt[T] | None = None
+        attempts: list[StoreAttempt[T]] = []
+        latest: StoreAttempt[T] | None = None
         failures = steps = 0
         cause: OSError | None = None
         problem, is_outage = "", False
@@ -262,7 +264,7 @@ class StoreAccess:
                 if by_ms is not None and now_ms >= by_ms:
                     raise StoreUnavailable(problem or self._too_slow(operation)) from cause
                 if latest is None and now_ms >= retry_ms:
-                    attempts.append(latest := Attempt(work))
+                    attempts.append(latest := StoreAttempt(work))
                     runner.start(latest)
                 if not any(each.future.done() for each in attempts):
                     until_ms = now_ms + _CHECK_MS if latest else min(now_ms + _CHECK_MS, retry_ms)
@@ -275,7 +277,7 @@ class StoreAccess:
                         self._health.set(operation, "")
                         return ended.future.result()
                     cause, problem = error, f"the store {self.store.name} failed: {error}"
-                    if isinstance(error, PermissionError) and not self._limits.retries_refusals:
+                    if isinstance(error, PermissionError) and not self._give_up.retries_refusals:
                         raise StoreUnavailable(problem) from cause
                     is_outage |= now_ms - began_ms >= _OUTAGE_MS
                     self._report(operation, problem, is_outage)
@@ -292,7 +294,7 @@ class StoreAccess:
                     self._report(operation, problem, is_outage)
                     _threads.get().set_aside(latest)
                     latest, stall_ms = None, 2 * stall_ms
-                self._limits.check(is_outage or operation in self._health.problems)
+                self._give_up.check(is_outage or operation in self._health.problems)
         finally:
             for each in attempts:
                 each.is_abandoned = True

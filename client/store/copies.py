@@ -37,7 +37,7 @@ _KEY = re.compile(
 )
 
 
-class Entry(NamedTuple):
+class ListedObject(NamedTuple):
     """An object that Timeball has written. `copy` is the key of the copy that it is or concerns."""
 
     key: str
@@ -51,14 +51,16 @@ class Entry(NamedTuple):
     is_partial: bool
 
 
-def entry_of(key: str) -> Entry | None:
+def entry_of(key: str) -> ListedObject | None:
     """Parse a key. Return None for any other object, which is never read or deleted."""
     if (found := _KEY.fullmatch(key)) is None:
         return None
     unused_ms = int(found["unused"]) if found["unused"] else None
     keep_ms = 1_000 * int(found["keep"], 16) if found["until"].startswith("0") else 0
     names = found["copy"], found["hash"], found["cluster"]
-    return Entry(key, *names, int(found["until"]), keep_ms, unused_ms, bool(found["partial"]))
+    return ListedObject(
+        key, *names, int(found["until"]), keep_ms, unused_ms, bool(found["partial"])
+    )
 
 
 async def write(
@@ -84,7 +86,7 @@ async def write(
 async def read(access: StoreAccess, digest: bytes) -> memoryview:
     """Return the value with this hash, from any copy. Raises `StoredValueLost`."""
     problem = "is missing from"
-    tried: set[Entry] = set()
+    tried: set[ListedObject] = set()
     # It lists again, because a later copy may have just replaced the one that it tries.
     while copies := [copy for copy in await _copies(access, digest) if copy not in tried]:
         tried.add(copies[0])
@@ -98,7 +100,7 @@ async def read(access: StoreAccess, digest: bytes) -> memoryview:
     )
 
 
-async def _copies(access: StoreAccess, digest: bytes) -> list[Entry]:
+async def _copies(access: StoreAccess, digest: bytes) -> list[ListedObject]:
     """List the copies of a value, the latest first."""
     entries = filter(None, map(entry_of, await access.keys(digest.hex())))
     copies = [entry for entry in entries if entry.key == entry.copy]

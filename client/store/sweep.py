@@ -22,9 +22,9 @@ from timeball.client.messages import (
     StoreInfo,
     UnusedValues,
 )
-from timeball.client.store.access import Limits, StoreAccess, StoreUnavailable
+from timeball.client.store.access import GiveUpPolicy, StoreAccess, StoreUnavailable
 from timeball.client.store.backends import PAGE_KEYS
-from timeball.client.store.copies import EMPTY, PROBES, UNUSED, Entry, entry_of
+from timeball.client.store.copies import EMPTY, PROBES, UNUSED, ListedObject, entry_of
 
 _NOTE_MS = 5_000
 _MAX_FAILED_NOTES = 3
@@ -53,8 +53,8 @@ class StoreCleaned(msgspec.Struct):
 class _Value(NamedTuple):
     """An expired value. `copies` ends with the latest, to which the notes belong."""
 
-    copies: list[Entry]
-    notes: list[Entry]
+    copies: list[ListedObject]
+    notes: list[ListedObject]
 
     @property
     def prefix(self) -> str:
@@ -77,7 +77,7 @@ class Sweep:
         self._own: set[str] = set()
         self._after: str | None = ""
         """The last key that was listed; None at the end."""
-        self._listed: list[Entry] = []
+        self._listed: list[ListedObject] = []
         self._expired: list[_Value] = []
         self._failed_notes = 0
         self._warnings: dict[str, str] = {}
@@ -86,7 +86,7 @@ class Sweep:
         """Treat the objects of a cluster that no longer exists as this one's, from now on."""
         await self._access.put(lambda: f"adopted-{self._info.cluster}/{cluster}", EMPTY)
 
-    async def take_turn(self, interval_ms: int) -> bool:
+    async def begin_pass(self, interval_ms: int) -> bool:
         """Return False if another worker has begun a pass in this interval. It only saves work."""
         folder = f"swept-{self._info.cluster}"
         key, earlier = (
@@ -138,13 +138,13 @@ class Sweep:
                 if not (value.notes or await self._write_note(f"{key}{UNUSED}{since_ms}")):
                     self._unwritten[key] = since_ms
 
-    async def _examine(self, entries: list[Entry]) -> None:
+    async def _examine(self, entries: list[ListedObject]) -> None:
         """Delete what is obsolete among the objects of one value, and note if it has expired."""
         own, now_ms = self._own | {PROBES}, self._info.now_ms
         self.result.other_clusters.update({entry.cluster for entry in entries} - own)
         entries = [entry for entry in entries if entry.cluster in own]
         copies = [x for x in entries if x.key == x.copy and x.cluster != PROBES]
-        kept: list[Entry] = []
+        kept: list[ListedObject] = []
         for copy in sorted(copies, key=attrgetter("until_ms", "key"), reverse=True):
             if not kept or copy.keep_ms > kept[0].keep_ms:
                 kept.insert(0, copy)
@@ -161,7 +161,7 @@ class Sweep:
         """Return whether the store has accepted an empty object."""
         if self._failed_notes >= _MAX_FAILED_NOTES:
             return False
-        access = self._access.with_limits(Limits(each_ms=_NOTE_MS, retries_refusals=False))
+        access = self._access.with_policy(GiveUpPolicy(each_ms=_NOTE_MS, retries_refusals=False))
         try:
             if await access.put(lambda: key, EMPTY):
                 self._warn("versions", _VERSIONS)
@@ -176,7 +176,7 @@ class Sweep:
         self._failed_notes = 0
         return True
 
-    async def _delete_all(self, entries: list[Entry]) -> bool:
+    async def _delete_all(self, entries: list[ListedObject]) -> bool:
         for entry in entries:
             if not await self._delete(entry.key):
                 return False

@@ -16,7 +16,7 @@ from timeball.client.runtime import django_project
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of
-from timeball.client.testing.inline_node import Recorded
+from timeball.client.testing.inline_node import InlineJob
 from timeball.client.values.plain import have_equal_parts
 
 _SHOWN = 10
@@ -50,7 +50,7 @@ class Enqueued:
         return f"{call} in queue {self.job.queue!r}" + (f", in {self.delay}" if self.delay else "")
 
 
-def decode(recorded: Recorded, task: Task[..., Any] | None) -> Enqueued:
+def decode(recorded: InlineJob, task: Task[..., Any] | None) -> Enqueued:
     """Describe a job. Its arguments stay encoded if the task is unknown or they need a parent's."""
     job, args, headers = recorded.job, {}, {}
     due = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=recorded.due_ms)

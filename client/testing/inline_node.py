@@ -48,7 +48,7 @@ _BACKLOG = 50
 """With this many executions due, a claim is repeated without listing them again."""
 
 
-class Recorded(NamedTuple):
+class InlineJob(NamedTuple):
     """A one-time job, with the time at which its first attempt is due and how far off that was."""
 
     job: JobView
@@ -73,7 +73,7 @@ class InlineNode:
 
     def __init__(self, cluster: VirtualCluster, catalog: Catalog, follows_real_time: bool) -> None:
         self.cluster = cluster
-        self.recorded: dict[int, Recorded] = {}
+        self.recorded: dict[int, InlineJob] = {}
         """By job id, in the order of creation."""
         self.batches: dict[int, list[Delivery]] = {}
         """By the token of a claimed delivery, the others of its batch."""
@@ -234,4 +234,4 @@ class InlineNode:
                     view = await self._client.job(str(job.id))
                     view = replace(view, payload=await self._client._load_payload(view.payload))
                     delay_ms = max(due_ms - self.cluster.now_ms, 0)
-                    self.recorded[job.id] = Recorded(view, due_ms, delay_ms)
+                    self.recorded[job.id] = InlineJob(view, due_ms, delay_ms)

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, end_call, halves
@@ -274,7 +274,9 @@ class InlineWorker:
         assert task is not None, "only jobs with a known task are claimed"
         handler = check_importable(task.handling, f"the task {task.name!r}")
         middleware = task.app.middleware if task.app else ()
-        writer = Writer(self._write, self._write_blocking, may_block_loop=handler.run_in != "loop")
+        writer = RunWriter(
+            self._write, self._write_blocking, may_block_loop=handler.run_in != "loop"
+        )
         writer = writer._replace(handover_of=self._node.handover_of)
         context.worker_access = self.access._replace(durable=partial(DurableRun, writer))
         outer = _depth.set(_depth.get() + 1)

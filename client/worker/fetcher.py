@@ -27,10 +27,10 @@ from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.tasks import TaskRoute
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
-from timeball.client.worker.admission import Admission
 from timeball.client.worker.batches import with_calls
 from timeball.client.worker.lease import Lease, leases_of
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
+from timeball.client.worker.redeliveries import Redeliveries
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.slots import Slots
@@ -83,7 +83,7 @@ class Fetcher:
         slots: Slots,
         shared: Shared,
         reporter: Reporter,
-        admission: Admission,
+        redeliveries: Redeliveries,
         instructed: Callable[[Instruction | None], None],
     ) -> None:
         self.slots = slots
@@ -93,7 +93,7 @@ class Fetcher:
         self._prefetch = shared.queues[queue].prefetch
         """None if it is adaptive."""
         self._shared = shared
-        self._admission = admission
+        self._redeliveries = redeliveries
         self._instructed = instructed
         self._claim_options: dict[str, Any] = {}
         # A subclass of `Client` may override `claim` with a signature that predates an option.
@@ -341,7 +341,7 @@ class Fetcher:
             self._run([lease], claimed)
 
     def _run(self, leases: list[Lease], claimed: Claimed) -> None:
-        leases = self._admission.admit(leases, claimed, self)
+        leases = self._redeliveries.admit(leases, claimed, self)
         self.slots.add(with_calls(leases, self._batch_tasks) if self._batch_tasks else leases)
         if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)

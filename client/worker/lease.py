@@ -4,7 +4,7 @@ A lease is measured on the worker's monotonic clock from the moment that the cla
 answered heartbeat, was SENT. The cluster counts from a later moment, so a lease never lasts longer
 here than there: at its local deadline it is lost, with or without a network. `timeout_ms` is a
 deadline too, counted from the handler's start for a reserved lease and from the claim for any
-other. The lease may outlast it; see `interruptions`.
+other. The lease may outlast it; see `stopping_handlers`.
 """
 
 # Compiled with mypyc.

@@ -22,20 +22,20 @@ from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.transport.scopes import clock_of
-from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.idle_leases import IdleLeases
-from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import NEVER_MS, Lease
+from timeball.client.worker.redeliveries import Redeliveries
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import QueueOptions, Shared, WorkerOptions
 from timeball.client.worker.signals import is_caused_by_signal
 from timeball.client.worker.slots import SlotEnvironment
+from timeball.client.worker.stopping_handlers import StoppingHandlers
 from timeball.client.worker.store_watch import StoreWatch
 from timeball.client.worker.transfers import Transfers
 from timeball.client.worker.watchdog import Watchdog
@@ -108,14 +108,22 @@ class Session:
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
         self._reporter = reporter = Reporter(shared, self._notifier, self._start_settled, transfers)
-        self.interruptions = interruptions = Interruptions(shared, reporter)
-        keeper.on_interrupt, interruptions.on_change = interruptions.begin, self._changed.set
-        self._admission = Admission(shared, reporter, interruptions)
+        self.stopping_handlers = stopping_handlers = StoppingHandlers(shared, reporter)
+        keeper.on_interrupt, stopping_handlers.on_change = (
+            stopping_handlers.begin,
+            self._changed.set,
+        )
+        self._redeliveries = Redeliveries(shared, reporter, stopping_handlers)
         enable_own_loggers()
         if options.keep_logs != "none":
             capture_log_records()
         running = SlotEnvironment(
-            keeper, reporter, options.wall_clock_ms, access, interruptions.ended, options.on_outcome
+            keeper,
+            reporter,
+            options.wall_clock_ms,
+            access,
+            stopping_handlers.ended,
+            options.on_outcome,
         )
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
@@ -127,7 +135,7 @@ class Session:
             transfers.slots[queue] = runner.slots
             self._runners.append(runner)
             self.fetchers[queue] = fetcher = Fetcher(
-                queue, runner.slots, shared, reporter, self._admission, self._instructed
+                queue, runner.slots, shared, reporter, self._redeliveries, self._instructed
             )
             fetcher.slots.on_capacity = fetcher.wake
         described = [
@@ -166,7 +174,7 @@ class Session:
     def running(self) -> list[Lease]:
         """List the leases whose handlers have not ended; from any thread."""
         in_slots = [lease for one in self.fetchers.values() for lease in list(one.slots.running)]
-        return list(dict.fromkeys(in_slots + self.interruptions.running()))
+        return list(dict.fromkeys(in_slots + self.stopping_handlers.running()))
 
     def _may_stay(self, context: ExecutionContext) -> bool:
         """Whether a short sleep in its slot neither delays other work nor endangers its job."""
@@ -211,7 +219,7 @@ class Session:
                 return
             lease = lease.call
         self.fetchers[lease.queue].slots.interrupt(lease)
-        self.interruptions.watch(lease)
+        self.stopping_handlers.watch(lease)
 
     def _start_settled(self, lease: Lease, committed: bool) -> None:
         self.fetchers[lease.queue].slots.start_settled(lease, committed)
@@ -245,7 +253,7 @@ class Session:
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
         services.append(self.loop.create_task(self.registration.run()))
-        services.append(self.loop.create_task(self.interruptions.run()))
+        services.append(self.loop.create_task(self.stopping_handlers.run()))
         services.append(self.loop.create_task(self._declarer.run()))
         services.append(self.loop.create_task(self._declarer.run_tasks()))
         services.append(self.loop.create_task(self._begin_claims()))
@@ -254,7 +262,7 @@ class Session:
         services.append(self.loop.create_task(self._store.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
-        watchdog = Watchdog(self._shared, self._reporter, self.interruptions, fetchers)
+        watchdog = Watchdog(self._shared, self._reporter, self.stopping_handlers, fetchers)
         try:
             watchdog.start()
             await self._wait_until(lambda: self.stopping, lambda: NEVER_MS)
@@ -263,7 +271,7 @@ class Session:
         finally:
             self._notifier.cancel()
             watchdog.stop()
-            self._admission.close()
+            self._redeliveries.close()
             tasks = [*services, *self._reporter.uploads]
             tasks += [task for fetcher in fetchers for task in fetcher.tasks()]
             for task in tasks:
@@ -296,13 +304,13 @@ class Session:
 
     async def _drain(self, fetchers: list[Fetcher]) -> None:
         """Release what has not started, let handlers finish, interrupt the rest, report all."""
-        self._admission.close()
+        self._redeliveries.close()
         for fetcher in fetchers:
             fetcher.stop()
             fetcher.slots.on_capacity = self._changed.set
 
         def idle() -> bool:
-            return all(map(self.interruptions.is_given_up, self.running()))
+            return all(map(self.stopping_handlers.is_given_up, self.running()))
 
         if not await self._wait_until(idle, lambda: self._stop_by_ms):
             for fetcher in fetchers:
@@ -318,7 +326,7 @@ class Session:
         reporter, report_by_ms = self._reporter, self._keeper.now_ms() + REPORT_GRACE_MS
 
         def unacknowledged() -> int:
-            return reporter.unacknowledged + len(self.interruptions.unsent)
+            return reporter.unacknowledged + len(self.stopping_handlers.unsent)
 
         if reporter.uploads:
             upload_by_ms = report_by_ms - RELEASE_GRACE_MS

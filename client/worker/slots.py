@@ -5,7 +5,7 @@
                                                                ├ raised        fail
                                                                ├ suspended     suspend
                                                                ├ interrupted   release
-                                                               └ lease lost    see `interruptions`
+                                                               └ lease lost: see `stopping_handlers`
 
 `runner` calls the handlers. That part is not compiled, so that their stacks can be read.
 """

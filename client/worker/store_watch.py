@@ -23,7 +23,7 @@ from timeball.client.messages import (
     StoreUses,
 )
 from timeball.client.store import copies
-from timeball.client.store.access import Limits, StoreUnavailable
+from timeball.client.store.access import GiveUpPolicy, StoreUnavailable
 from timeball.client.store.objects import Store, configured_store
 from timeball.client.transport.flow import HttpCall, encode
 
@@ -96,7 +96,7 @@ class StoreWatch:
     async def check_id(self) -> None:
         """Raise `StoreUnavailable` if the store has lost its id, as when a volume is unmounted."""
         if self._ids and self._store is not None:
-            access = self._client._access(self._store, self._client._limits(None))
+            access = self._client._access(self._store, self._client._give_up_policy(None))
             problem = ""
             if set(self._ids).isdisjoint(await copies.ids_of(access)):
                 problem = f"the store {self.name} has lost its folder `id`: is its volume mounted?"
@@ -116,7 +116,7 @@ class StoreWatch:
         store = await client._find_store()
         await asyncio.sleep(0)  # for `_use`
         if store is not None and store is self._store:  # a test cluster has its own
-            access = client._access(store, client._limits(None))
+            access = client._access(store, client._give_up_policy(None))
             self._ids = await copies.ids_of(access) or [await copies.add_id(access)]
             others = [use for use in await self._recorded() if use.id not in self._ids]
             ids = await copies.ids_of(access) if others else []  # one may have just been added
@@ -160,7 +160,7 @@ class StoreWatch:
     async def _watch(self, store: Store) -> None:
         """Try the store at the start, and while it fails: postponed jobs do not."""
         client = self._client
-        access = client._access(store, Limits(each_ms=_PROBE_MS))
+        access = client._access(store, GiveUpPolicy(each_ms=_PROBE_MS))
         try:
             if await client._find_store() is store:
                 await copies.probe(access, writes=True)
@@ -197,7 +197,7 @@ class StoreWatch:
                 if await client._find_store() is not store:  # a test cluster has its own
                     return
                 sweep = await client._new_sweep(store)
-                if await sweep.take_turn(interval_ms):
+                if await sweep.begin_pass(interval_ms):
                     await client._sweep(sweep, search_ms)
                 if deleted := sweep.result.deleted:
                     log.info("deleted %d unused values from the store %s", deleted, store.name)

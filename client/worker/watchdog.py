@@ -20,10 +20,10 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Hold
 from timeball.client.worker.fetcher import Fetcher
-from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import BEATS_PER_LEASE
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.shared import Shared
+from timeball.client.worker.stopping_handlers import StoppingHandlers
 
 log = logging.getLogger("timeball.worker")
 
@@ -48,10 +48,10 @@ class Watchdog:
         self,
         shared: Shared,
         reporter: Reporter,
-        interruptions: Interruptions,
+        stopping_handlers: StoppingHandlers,
         fetchers: Sequence[Fetcher],
     ) -> None:
-        self._interruptions = interruptions
+        self._stopping_handlers = stopping_handlers
         self._client = shared.client
         self._keeper = shared.keeper
         self._reporter = reporter
@@ -97,7 +97,7 @@ class Watchdog:
                 self._keeper.expire_overdue()
                 if due := self._keeper.due():
                     await self._keeper.beat(due, client)
-                await self._interruptions.while_blocked(client, _TIMEOUT_MS)
+                await self._stopping_handlers.while_blocked(client, _TIMEOUT_MS)
                 now_ms = self._keeper.now_ms()
                 withdraw = now_ms >= withdraw_at_ms
                 if withdraw:

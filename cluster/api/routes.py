@@ -103,7 +103,7 @@ def all_routes(services: Services) -> list[Route]:
 
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
-    keeps_body = endpoint.handler is not jobs.create_jobs  # which has turns, and sheds load
+    keeps_body = endpoint.handler is not jobs.create_jobs  # which has slots, and sheds load
     query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
     names, body = None if endpoint.ignores_query else query, endpoint.body
     decoder = (

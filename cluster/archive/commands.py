@@ -18,7 +18,7 @@ from timeball.cluster.archive.queries import (
 )
 from timeball.cluster.archive.rows import Row
 
-QueueLimits = dict[str, tuple[int, int]]
+RetentionByQueue = dict[str, tuple[int, int]]
 """The queues with their own retention: the age in ms and the size in bytes (0: the default)."""
 CellKey = tuple[int, int, int, str, str]
 """The primary key of a statistics bucket."""
@@ -59,7 +59,7 @@ class Evicted(msgspec.Struct, frozen=True):
     """Whether dead letters were deleted."""
 
 
-class Limits(msgspec.Struct, frozen=True):
+class RetentionSettings(msgspec.Struct, frozen=True):
     """The node's `[archive]` settings."""
 
     keep_ms: int
@@ -76,7 +76,7 @@ class Open(Message, frozen=True):
     """Opens the archive in `directory`, or in memory if that is None."""
 
     directory: str | None
-    limits: Limits
+    limits: RetentionSettings
     incarnation: int = 0
     """The id of the node's data directory. It changes when the log may have been cut."""
     last_index: int = 0
@@ -100,7 +100,7 @@ class Write(Message, frozen=True):
     """Each is an encoded list of rows and packs."""
     now_ms: int = 0
     """The time by which records expire; 0 if none may expire yet."""
-    queues: QueueLimits | None = None
+    queues: RetentionByQueue | None = None
     """None if unchanged."""
     backlog: list[Sample] = []
     behind: bool = False

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from timeball.cluster.archive.capture import Capture
-from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
+from timeball.cluster.archive.commands import Gap, RetentionByQueue, Sample, Write
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived.failures import StateObserver
@@ -71,7 +71,7 @@ class Feed(StateObserver):
         """The index and the log time that the last write reached."""
         self._removed = 0
         """The state's count of replays and purges; -1 if it is unknown."""
-        self._queues: QueueLimits = {}
+        self._queues: RetentionByQueue = {}
         self.queues_changed = True
         self._in_memory: dict[Execution, RunDetails] = {}
         """The finished executions that memory held when the latest gap began."""
@@ -190,7 +190,7 @@ class Feed(StateObserver):
             self._taken = max(self._taken, (last, self._time_ms))
         return Write(*after, *self._taken, data)
 
-    def take_queue_limits(self) -> QueueLimits | None:
+    def take_queue_limits(self) -> RetentionByQueue | None:
         """Return the queues' limits if they have changed, and are no older than the archive's."""
         if not self.queues_changed or self.index < self.stored_index:
             return None

@@ -151,9 +151,9 @@ class Archive:
 
         return await self._shared.get((job_id, nominal_ms), load)
 
-    def turn(self, job_id: int, nominal_ms: int) -> AbstractAsyncContextManager[None]:
+    def load_slot(self, job_id: int, nominal_ms: int) -> AbstractAsyncContextManager[None]:
         """Hold this while calling `execution` for one that is likely to be large."""
-        return self._shared.turn((job_id, nominal_ms))
+        return self._shared.load_slot((job_id, nominal_ms))
 
     async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
         """Look up as many leading ones as fit in a page, by job id and nominal time."""

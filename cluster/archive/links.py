@@ -17,7 +17,7 @@ import msgspec
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, LOOKUPS, READERS, SHORT, Failure, Reply
 from timeball.cluster.archive.rows import encode
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 
 MAX_WAITING_READS = 256
 _CHILD = "timeball.cluster.archive.storage.child"
@@ -51,7 +51,7 @@ class InlineLink:
     """Executes commands on the event loop. It is deterministic, and meant for virtual time."""
 
     def __init__(self) -> None:
-        self.engine = Engine()
+        self.engine = StorageEngine()
 
     async def connect(self) -> None:
         return
@@ -119,7 +119,7 @@ class ProcessLink:
         self._process: subprocess.Popen[bytes] | None = None
         self._changes = _Channel()
         self._reads = [_Channel() for _ in READERS]
-        self._long_turn = asyncio.Lock()
+        self._long_read_lock = asyncio.Lock()
 
     async def connect(self) -> None:
         if all(channel.transport is not None for channel in (self._changes, *self._reads)):
@@ -152,7 +152,7 @@ class ProcessLink:
         )
         reply = await self._reads[LOOKUPS if by_id else SHORT].call(command)
         if isinstance(reply, Failure) and reply.kind == "long":
-            async with self._long_turn:  # a read that is given up while it waits costs nothing
+            async with self._long_read_lock:  # a read that is given up while it waits costs nothing
                 return await self._reads[LONG].call(command)
         return reply
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import Limits, Piece, StatisticsPage, Write
+from timeball.cluster.archive.commands import Piece, RetentionSettings, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
@@ -57,7 +57,7 @@ class ArchiveService(Archive):
         replica: Replica,
         channel: Consensus | None,
         location: Location,
-        limits: Limits,
+        limits: RetentionSettings,
         *,
         clock: Callable[[], float],
         wall_clock_ms: Callable[[], int],

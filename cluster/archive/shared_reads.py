@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 T = TypeVar("T")
 
 LARGE_BYTES: Final = 64 * 1024
-_TURNS: Final = 2
+_LOAD_SLOTS: Final = 2
 MAX_BYTES: Final = 32 * 1024 * 1024
 KEPT_S: Final = 10.0
 """A record that retention removes may be served for this much longer."""
@@ -41,7 +41,7 @@ class SharedReads:
         """The least recently used first."""
         self._loading: dict[Hashable, asyncio.Future[bool]] = {}
         """Each is set to whether its record is small, so that those who wait load it themselves."""
-        self._turns = asyncio.Semaphore(_TURNS)
+        self._load_slots = asyncio.Semaphore(_LOAD_SLOTS)
 
     async def get(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         """Return a record. `load` returns it with its size, or with 0 if it must not be kept."""
@@ -56,10 +56,10 @@ class SharedReads:
             if await asyncio.shield(loading):
                 return (await load())[0]
 
-    def turn(self, key: Hashable) -> AbstractAsyncContextManager[None]:
+    def load_slot(self, key: Hashable) -> AbstractAsyncContextManager[None]:
         """Let only a few callers load a record that may be large, so that other reads go on."""
         kept = self._kept.get(key)
-        return nullcontext() if kept is not None and self._is_current(kept) else self._turns
+        return nullcontext() if kept is not None and self._is_current(kept) else self._load_slots
 
     async def _load(self, key: Hashable, load: Callable[[], Awaitable[tuple[T, int]]]) -> T:
         self._loading[key] = asyncio.get_running_loop().create_future()

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from timeball.cluster.background.conditions import ConditionObserver, Found
 from timeball.cluster.background.notifications import Composer
-from timeball.cluster.background.observer import Found, Observer
 from timeball.cluster.derived.failures import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
@@ -42,12 +42,12 @@ class Notifier:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._task: asyncio.Task[None] | None = None
-        self._observer: Observer | None = None
+        self._observer: ConditionObserver | None = None
 
     def start(self) -> None:
         """Begin a leader term."""
         self.stop()
-        self._observer = Observer(self._services, self._services.now_ms())
+        self._observer = ConditionObserver(self._services, self._services.now_ms())
         if self._services.state.notification_rules:
             self.wake()
 
@@ -62,7 +62,7 @@ class Notifier:
             self._task.cancel()
         self._task = self._observer = None
 
-    async def _run(self, observer: Observer) -> None:
+    async def _run(self, observer: ConditionObserver) -> None:
         ticks_to_skip = 0
         while self._services.state.notification_rules:
             await asyncio.sleep(TICK_S)
@@ -77,7 +77,9 @@ class Notifier:
                 _log.warning("could not create a notification, retrying: %r", error)
             except Exception as error:  # noqa: BLE001 — a bug must not end all notifications
                 self._services.views.failed(NOTIFICATIONS, error)
-                observer = self._observer = Observer(self._services, self._services.now_ms())
+                observer = self._observer = ConditionObserver(
+                    self._services, self._services.now_ms()
+                )
         self._task = None
 
     def _rules(self, *, counted: bool) -> list[NotificationRule]:
@@ -88,7 +90,7 @@ class Notifier:
         for rule in self._rules(counted=True):
             await self._report(decide_events, rule)
 
-    async def _report_observed(self, observer: Observer) -> None:
+    async def _report_observed(self, observer: ConditionObserver) -> None:
         rules = self._rules(counted=False)
         found = await observer.observe(rules)
         for rule in rules:

@@ -47,7 +47,7 @@ class Selection:
 
     async def page(self, after: PagePosition) -> LetterPage:
         """Examine the next records. Raises Unavailable while the archive may lack some."""
-        await self.call.services.time_slice.wait_for_turn()
+        await self.call.services.time_slice.wait_for_time()
         if self.request.kind == RETRY:
             return await self._dead_page(after)
         job_id, nominal_ms = after or (0, 0)

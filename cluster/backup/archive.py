@@ -17,7 +17,7 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Piece, StatisticsPage
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable
 from timeball.cluster.archive.rows import encode, end_of
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.state.machine import StateMachine
 
 _READ_BYTES = 1024 * 1024
@@ -45,7 +45,11 @@ async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
 
 
 def restore_archive(
-    file: BinaryIO, info: BackupInfo, state: StateMachine, directory: Path, limits: commands.Limits
+    file: BinaryIO,
+    info: BackupInfo,
+    state: StateMachine,
+    directory: Path,
+    limits: commands.RetentionSettings,
 ) -> int:
     """Create an archive that continues with the restored `state`. Return its executions.
 
@@ -56,7 +60,7 @@ def restore_archive(
         for name, one in state.configured.items()
         if one.settings.archive_keep_ms or one.settings.archive_max_bytes
     }
-    with closing(Engine()) as engine:
+    with closing(StorageEngine()) as engine:
 
         def change(command: commands.Change) -> commands.Summary:
             reply = engine.change(command)

@@ -6,14 +6,14 @@
 
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.loader import load_settings, parse_settings
-from timeball.cluster.config.schema import ConfigError, Limits, Process
+from timeball.cluster.config.schema import ConfigError, LimitsSection, Process
 from timeball.cluster.config.settings import DEVELOPMENT_STORE, NodeSettings, Settings, TlsFiles
 
 __all__ = [
     "DEVELOPMENT_STORE",
     "Address",
     "ConfigError",
-    "Limits",
+    "LimitsSection",
     "NodeSettings",
     "Process",
     "Settings",

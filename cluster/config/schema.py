@@ -36,7 +36,7 @@ class ConfigSection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     """Base class of the file's tables."""
 
 
-class Limits(ConfigSection, frozen=True):
+class LimitsSection(ConfigSection, frozen=True):
     """`[limits]`: limits of the replicated state. The leader's values apply to the cluster."""
 
     keep_finished: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
@@ -172,7 +172,7 @@ class ConfigFile(ConfigSection, frozen=True):
     secret: str | None = None
     secret_file: FilePath | None = None
     queues: list[QueueName] | None = None
-    limits: Limits = Limits()
+    limits: LimitsSection = LimitsSection()
     process: Process = Process()
     archive: Archive = Archive()
     tls: Tls | None = None

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.cluster.config.address import Address
-from timeball.cluster.config.schema import Archive, Auth, ConfigError, Limits, Process, Tls
+from timeball.cluster.config.schema import Archive, Auth, ConfigError, LimitsSection, Process, Tls
 from timeball.cluster.raft.members import ClusterMember, Members
 
 UI_PATH = "/ui/"
@@ -67,7 +67,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a node with an empty data directory waits to be added, and never starts a cluster."""
     queues: frozenset[str] | None
     """The only queues that the cluster serves, or None for any."""
-    limits: Limits
+    limits: LimitsSection
     process: Process
     archive: Archive = Archive()
     tls: Tls | None = None

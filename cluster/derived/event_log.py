@@ -39,7 +39,7 @@ def behind(index: int) -> Position:
     return Position(index, 2**31)
 
 
-class Batch(msgspec.Struct, frozen=True, gc=False):
+class EntryEvents(msgspec.Struct, frozen=True, gc=False):
     """The events of one entry."""
 
     entry: int
@@ -131,7 +131,7 @@ class EventLog(Waiters):
         self._state = state
         self._max_events = max_events
         self._max_bytes = max_bytes
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[EntryEvents] = deque()
         self._first = 0
         self._index = 0
         self._oldest = 0
@@ -148,7 +148,7 @@ class EventLog(Waiters):
         self._index = index
         if events := len(applied.events):
             packed = applied.events.pack()
-            batch = Batch(index, self._state.log_time_ms, events, packed)
+            batch = EntryEvents(index, self._state.log_time_ms, events, packed)
             self._batches.append(batch)
             self.events += events
             self.bytes += batch.bytes
@@ -185,7 +185,7 @@ class EventLog(Waiters):
             self._batches, position.entry - 1, key=lambda batch: batch.entry
         )
 
-    def batch(self, number: int) -> Batch | None:
+    def batch(self, number: int) -> EntryEvents | None:
         """Return an existing batch by its number, or None if it has been dropped."""
         place = number - self._first
         return self._batches[place] if place >= 0 else None
@@ -216,7 +216,7 @@ class EventLog(Waiters):
         self.bytes -= batch.bytes
 
 
-class Reader:
+class EventReader:
     """One reader's position in an event log."""
 
     def __init__(self, event_log: EventLog, position: Position) -> None:
@@ -259,7 +259,7 @@ class Reader:
         self._leave_batch_when_read(batch)
         return found
 
-    def _leave_batch_when_read(self, batch: Batch) -> None:
+    def _leave_batch_when_read(self, batch: EntryEvents) -> None:
         if self._place >= batch.events:
             self._number += 1
             self._place = 0

@@ -23,7 +23,7 @@ from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.config import (
     DEVELOPMENT_STORE,
     Address,
-    Limits,
+    LimitsSection,
     NodeSettings,
     Process,
     Settings,
@@ -92,7 +92,7 @@ class EmbeddedNode(Node):
             secret=b"",
             nodes=(NodeSettings(NAME, _ADDRESS, _ADDRESS),),
             queues=None if queues is None else frozenset(queues),
-            limits=Limits(),
+            limits=LimitsSection(),
             process=Process(commit_spacing_ms=0),
         )
         super().__init__(

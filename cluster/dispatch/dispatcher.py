@@ -19,7 +19,7 @@ from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.usable_slots import SlotCount
 from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
-from timeball.cluster.runtime.inline_future import Promise, reraise
+from timeball.cluster.runtime.inline_future import InlineFuture, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.apply.declines import declined_since_ms
 from timeball.cluster.state.indexes.named_limits import Obstacle
@@ -102,10 +102,10 @@ class Dispatcher:
         if self._scheduler is not None:
             self._scheduler.early.note(operation)
 
-    def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
+    def claim(self, request: ClaimRequest) -> InlineFuture[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first. The result may be empty.
 
-        Raises NotServing or TooManyClaims. The promise may fail with NotServing or OutcomeUnknown
+        Raises NotServing or TooManyClaims. The future may fail with NotServing or OutcomeUnknown
         (retry with the same request id). Abandoning it at any time leaves no lease behind.
         """
         scheduler = self._serving()
@@ -245,8 +245,8 @@ class Dispatcher:
         found = self._state.limit_obstacles(execution, now_ms)
         if found or self._scheduler is None:
             return found
-        turn = self._scheduler.limits.gates.obstacle(execution)
-        return [] if turn is None else [turn]
+        in_line = self._scheduler.limits.gates.obstacle(execution)
+        return [] if in_line is None else [in_line]
 
     def waiting_by_limit(self) -> dict[str, int]:
         """Count the due executions and the running leases that wait for each named limit."""

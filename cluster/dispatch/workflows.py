@@ -80,7 +80,7 @@ class RunStarter:
         self._proposed.clear()
 
     def _is_wanted(self, execution: Execution) -> bool:
-        """The outbox forgets an item that is not wanted, and retries one that is."""
+        """The batcher forgets an item that is not wanted, and retries one that is."""
         if execution.state is not ExecutionState.SCHEDULED:
             self._proposed.discard(execution)
         return execution in self._proposed

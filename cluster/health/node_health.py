@@ -19,7 +19,7 @@ import msgspec
 from timeball.client.messages import NodeProblem, Severity, clip
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.derived.failures import ROSTER, DerivedViews
-from timeball.cluster.health.probes import Ask, Probe, Target
+from timeball.cluster.health.probes import AddressProbe, Ask, ProbeTarget
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.raft.interface import Member, PeerStatus, Replica
 from timeball.cluster.raft.members import ClusterMember
@@ -62,7 +62,7 @@ class HealthMonitor:
         self._name = name
         self._replica = replica
         self._url = url
-        self._probes: dict[str, Probe] = {}
+        self._probes: dict[str, AddressProbe] = {}
         self._reports: dict[str, Report] = {}
         """The latest of each peer. It outlasts the connection: its problem may have stopped it."""
         self._running = False
@@ -180,9 +180,11 @@ class HealthMonitor:
         self._probes = {}
         for peer in peers:
             if peer.connected and peer.incarnation and (url := self._url(peer.name)):
-                target = Target(url, peer.incarnation if peer.report else None)
+                target = ProbeTarget(url, peer.incarnation if peer.report else None)
                 is_same = peer.name in old and old[peer.name].target == target
-                self._probes[peer.name] = old.pop(peer.name) if is_same else Probe(target, ask)
+                self._probes[peer.name] = (
+                    old.pop(peer.name) if is_same else AddressProbe(target, ask)
+                )
         for probe in old.values():
             probe.stop()
         new = [member for member in self._replica.members.nodes if not member.votes]

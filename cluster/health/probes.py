@@ -28,17 +28,17 @@ def instance_text(incarnation: int) -> bytes:
     return b"%x\n" % incarnation
 
 
-class Target(NamedTuple):
+class ProbeTarget(NamedTuple):
     """An address, and the id of the node that should be there; None if its release cannot tell."""
 
     url: str
     incarnation: int | None
 
 
-class Probe:
+class AddressProbe:
     """Checks one target until `stop`. At first it is neither `reached` nor has a `failure`."""
 
-    def __init__(self, target: Target, ask: Ask) -> None:
+    def __init__(self, target: ProbeTarget, ask: Ask) -> None:
         self.target = target
         self.reached = False
         self.failure: str | None = None

@@ -39,7 +39,7 @@ async def handled_among(
                 elif verdict is None and parent is not None:
                     open_questions.append((letter, parent))
         if open_questions:
-            await call.services.time_slice.wait_for_turn()
+            await call.services.time_slice.wait_for_time()
     return handled
 
 
@@ -100,5 +100,5 @@ async def unfinished_children(call: ScopedCall, executions: Iterable[Execution])
         async for _, dead in _find(call, gone, True):
             if dead is not None and call.may_see(dead.job) and dead.table and dead.table.children:
                 ended.append(dead)
-        await call.services.time_slice.wait_for_turn()
+        await call.services.time_slice.wait_for_time()
     return found

@@ -87,14 +87,14 @@ class _Token(NamedTuple):
     text: str
 
 
-class Parsed(NamedTuple):
+class ParsedSearch(NamedTuple):
     """The parameters of a search, with the filters in `q` among them, and its terms."""
 
     parameters: QueryString
     content: Query
 
 
-def parse_search(given: dict[str, str]) -> Parsed:
+def parse_search(given: dict[str, str]) -> ParsedSearch:
     """Parse `PARAMETERS`. Raises InvalidRequest."""
     query, parameters, terms, loose = QueryString(given), QueryString(given), [], []
     for token in _tokens("q", query.text(Q)):
@@ -124,7 +124,7 @@ def parse_search(given: dict[str, str]) -> Parsed:
     terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")
-    return Parsed(parameters, _alternatives(terms, loose))
+    return ParsedSearch(parameters, _alternatives(terms, loose))
 
 
 def suggest(text: str) -> str | None:

@@ -3,9 +3,9 @@
 A server has one pool for requests and one for responses. Both follow the same rules:
 
 - A small buffer never waits.
-- Large buffers take turns in three quarters of the pool. The lane in which the fewest wait goes
-  first, so a crowd delays mostly itself.
-- While some wait for a turn, a large buffer whose client has stalled is dropped. The more that
+- Large buffers are admitted to three quarters of the pool. The group in which the fewest wait goes
+  first, so a backlog delays mostly itself.
+- While some wait, a large buffer whose client has stalled is dropped. The more that
   wait, the shorter the stall that is tolerated, so that the wait grows slowly with their number.
 - Above the limit, buffers are dropped at once.
 """
@@ -26,7 +26,7 @@ MIN_STALL_S: Final = 0.1
 
 class _Waiter(NamedTuple):
     size: int
-    lane: str
+    group: str
     resume: Callable[[], None]
 
 
@@ -44,7 +44,7 @@ class BufferPool:
         self.delayed = self.refused = self.dropped = 0
         self._large_limit: Final = limit * 3 // 4
         self._sizes: dict[object, int] = {}
-        self._turns: dict[object, int] = {}
+        self._admitted: dict[object, int] = {}
         """The sizes of the large buffers that do not wait."""
         self._waiting: dict[object, _Waiter] = {}
         self._droppable: dict[object, _Droppable] = {}
@@ -64,9 +64,9 @@ class BufferPool:
         if drop is not None:
             self._droppable[owner] = _Droppable(asyncio.get_running_loop().time(), drop)
         if size > LARGE_BYTES and owner not in self._waiting:
-            self._turns[owner] = size
+            self._admitted[owner] = size
         else:
-            self._turns.pop(owner, None)
+            self._admitted.pop(owner, None)
         while self.held > self.limit:
             if not self._droppable:
                 self.refused += 1
@@ -75,19 +75,19 @@ class BufferPool:
             self._drop(self._least_deserving())
         return True
 
-    def has_turn(self, owner: object, size: int) -> bool:
+    def may_hold(self, owner: object, size: int) -> bool:
         """Return whether `owner` may hold `size` bytes without waiting."""
-        if size <= LARGE_BYTES or owner in self._turns:
+        if size <= LARGE_BYTES or owner in self._admitted:
             return True
         return not self._waiting and self._fits(size)
 
-    def wait(self, owner: object, size: int, lane: str, resume: Callable[[], None]) -> None:
-        """Hold `size` bytes for `owner` when it has its turn, and then call `resume`.
+    def wait(self, owner: object, size: int, group: str, resume: Callable[[], None]) -> None:
+        """Hold `size` bytes for `owner` when it is admitted, and then call `resume`.
 
-        A lane is a client's address. Its connections that have kept up before are another lane.
+        A group is a client's address. Its connections that have kept up before are another group.
         """
         self.delayed += 1
-        self._waiting[owner] = _Waiter(size, lane, resume)
+        self._waiting[owner] = _Waiter(size, group, resume)
         self._check_soon()
 
     def release(self, owner: object) -> None:
@@ -95,11 +95,11 @@ class BufferPool:
         self.held -= self._sizes.pop(owner, 0)
         self._droppable.pop(owner, None)
         self._waiting.pop(owner, None)
-        if self._turns.pop(owner, 0) and self._waiting:
+        if self._admitted.pop(owner, 0) and self._waiting:
             self._check_soon()
 
     def _fits(self, size: int) -> bool:
-        return not self._turns or sum(self._turns.values()) + size <= self._large_limit
+        return not self._admitted or sum(self._admitted.values()) + size <= self._large_limit
 
     def _stalled(self, seconds: float) -> object | None:
         """Return the owner of a large buffer whose client has made no progress for this long."""
@@ -107,7 +107,7 @@ class BufferPool:
         for owner, droppable in self._droppable.items():
             if droppable.progress_s > since_s:
                 break
-            if owner in self._turns:
+            if owner in self._admitted:
                 return owner
         return None
 
@@ -132,13 +132,13 @@ class BufferPool:
     def _check_soon(self) -> None:
         if self._next_check is not None:
             self._next_check.cancel()
-        self._next_check = asyncio.get_running_loop().call_soon(self._give_turns)
+        self._next_check = asyncio.get_running_loop().call_soon(self._admit_waiting)
 
-    def _give_turns(self) -> None:
+    def _admit_waiting(self) -> None:
         self._next_check = None
         while self._waiting:
-            lanes = Counter(waiter.lane for waiter in self._waiting.values())
-            owner, waiter = min(self._waiting.items(), key=lambda item: lanes[item[1].lane])
+            groups = Counter(waiter.group for waiter in self._waiting.values())
+            owner, waiter = min(self._waiting.items(), key=lambda item: groups[item[1].group])
             if self._fits(waiter.size):
                 del self._waiting[owner]
                 has_room = self.hold(owner, waiter.size)
@@ -151,7 +151,7 @@ class BufferPool:
                 break
         if self._waiting and self._next_check is None:
             loop = asyncio.get_running_loop()
-            self._next_check = loop.call_later(MIN_STALL_S / 4, self._give_turns)
+            self._next_check = loop.call_later(MIN_STALL_S / 4, self._admit_waiting)
 
 
 class ByteSemaphore:

@@ -273,7 +273,7 @@ class Connection(Watcher):
             self._hold_input(self._drop_input)
             return
         whole = max(self._parser.max_body_bytes, size)
-        if not pool.has_turn(self, whole):
+        if not pool.may_hold(self, whole):
             self._reading_paused = True
             self._transport.pause_reading()
             pool.wait(self, whole, self._lane, self._continue_body)

@@ -11,7 +11,7 @@ from typing import Final
 from mypy_extensions import trait
 
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 
 
 class HttpError(Exception):
@@ -62,7 +62,7 @@ class RequestRules:
         """Headers that have a new value in every request. The head cache ignores their values."""
 
 
-class PendingResponse(Promise[Response | None]):
+class PendingResponse(InlineFuture[Response | None]):
     """The response to one request. It settles with None if it is cancelled, and never fails."""
 
     def __init__(self, request: Request) -> None:

@@ -67,7 +67,7 @@ def label(name: str, value: str) -> str:
     return f'{name}="{escaped}"'
 
 
-class Series:
+class LabelledSeries:
     """The series that have one set of labels, in the families whose names start with `prefix`."""
 
     def __init__(self, prefix: str, labels: str) -> None:
@@ -102,8 +102,8 @@ class QueueActivity:
     """Records what happens in each queue. Its cost is per log entry and per claim."""
 
     def __init__(self) -> None:
-        self._labelled: dict[str, Series] = {}
-        self._other = Series(_PREFIX, label("queue", OTHER_QUEUES))
+        self._labelled: dict[str, LabelledSeries] = {}
+        self._other = LabelledSeries(_PREFIX, label("queue", OTHER_QUEUES))
         self._overflowed = False
 
     def observe_transitions(self, transitions: Transitions) -> None:
@@ -131,11 +131,11 @@ class QueueActivity:
         series = [*self._labelled.values(), *([self._other] if self._overflowed else [])]
         return await _render(_PREFIX, _FAMILIES, series)
 
-    def _admit(self, queue: str) -> Series:
+    def _admit(self, queue: str) -> LabelledSeries:
         if len(self._labelled) >= LABELLED_QUEUES:
             self._overflowed = True
             return self._other
-        series = self._labelled[queue] = Series(_PREFIX, label("queue", queue))
+        series = self._labelled[queue] = LabelledSeries(_PREFIX, label("queue", queue))
         return series
 
 
@@ -143,8 +143,8 @@ class TaskActivity:
     """Records what happens to each task's executions. Its cost is per log entry and task."""
 
     def __init__(self) -> None:
-        self._labelled: dict[tuple[str, str], Series] = {}
-        self._other: Series | None = None
+        self._labelled: dict[tuple[str, str], LabelledSeries] = {}
+        self._other: LabelledSeries | None = None
 
     def observe(self, transitions: TaskTransitions) -> None:
         """Record the transitions of one log entry."""
@@ -167,7 +167,7 @@ class TaskActivity:
             }
         return text
 
-    def _admit(self, queue: str, task: str) -> Series:
+    def _admit(self, queue: str, task: str) -> LabelledSeries:
         if len(self._labelled) < LABELLED_TASKS:
             series = self._labelled[queue, task] = _series(queue, task)
             return series
@@ -175,11 +175,13 @@ class TaskActivity:
         return self._other
 
 
-def _series(queue: str, task: str) -> Series:
-    return Series(_TASK_PREFIX, f"{label('queue', queue)},{label('task', task)}")
+def _series(queue: str, task: str) -> LabelledSeries:
+    return LabelledSeries(_TASK_PREFIX, f"{label('queue', queue)},{label('task', task)}")
 
 
-async def _render(prefix: str, families: dict[str, tuple[str, str]], series: list[Series]) -> bytes:
+async def _render(
+    prefix: str, families: dict[str, tuple[str, str]], series: list[LabelledSeries]
+) -> bytes:
     """The client library would block the event loop for tens of milliseconds on these samples."""
     lines: list[str] = []
     for family, (kind, text) in families.items():

@@ -128,7 +128,7 @@ class Metrics:
         self._activity = QueueActivity()
         self.dispatch = DispatchInstruments(self.registry, self._activity, views)
         self._schedules = ScheduleMetrics()
-        self._turn = asyncio.Lock()
+        self._scrape_lock = asyncio.Lock()
         """Scrapes take turns, because each holds all of its samples until it ends."""
 
     def watch(self, services: Services) -> None:
@@ -144,7 +144,7 @@ class Metrics:
     async def scrape(self) -> bytes:
         """Return all metrics in the Prometheus text format. A part that fails is left out."""
         await self._totals.confirm()
-        async with self._turn:
+        async with self._scrape_lock:
             return await self._render(self._services)
 
     async def _render(self, services: Services) -> bytes:

@@ -61,7 +61,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     sync_every_bytes: int = 512 * 1024
     """A busy leader whose followers form the majority syncs its journal at either limit."""
 
-    sync_patience_s: float = 0.004
+    follower_wait_s: float = 0.004
     """How long a busy leader lets a commit wait for a slow follower before it syncs its own copy
     instead (see `journal_sync`).
     """
@@ -85,7 +85,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Entries or snapshot data in flight to one follower; the link's rate decides between the two
     (see `flow_control`)."""
 
-    max_apply_per_turn: int = 256
+    max_apply_per_iteration: int = 256
     max_apply_s: float = 0.002
     """The most entries, and the most time, spent on applying in one loop iteration."""
 

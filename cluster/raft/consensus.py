@@ -202,7 +202,7 @@ class Consensus:
         self._engine.cluster_level, self._engine.may_promote = self._cluster_level, self.may_promote
         self._engine.membership.announce(self._report)
         try:
-            self._engine.roster.refresh()
+            self._engine.member_tracker.refresh()
             await self._network.start(self._engine.receiver)
         except BaseException:
             self._storage.close()
@@ -282,7 +282,7 @@ class Consensus:
 
     @property
     def members(self) -> Members:
-        return self._members if self._engine is None else self._engine.roster.newest
+        return self._members if self._engine is None else self._engine.member_tracker.newest
 
     def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
         if isinstance(self._network, TcpNetwork) and not self._network.can_authenticate:

@@ -60,8 +60,8 @@ _IN_PROGRESS_SHARE = 0.5
 Sources get the remainder, and each of the three may use what the others leave.
 """
 
-_PATIENT_FACTOR = 4
-_MAX_PATIENCE_S = 0.03
+_LINGER_FACTOR = 4
+_MAX_LINGER_S = 0.03
 """Operations that may wait keep this multiple of `spacing_s`, up to this time."""
 
 _LOAD_SHARE = 0.2
@@ -152,7 +152,7 @@ class GroupCommit(Observer):
         self._not_before = float("-inf")
         self._urgent = False
         """Whether a source, or an operation that may not wait, needs the next entry."""
-        self._patient_until = float("-inf")
+        self._linger_until = float("-inf")
         """The earliest time of the next entry unless it is urgent."""
         self._single_submit = False
         """Whether new work last came as a single item, and entries have been small since."""
@@ -320,7 +320,7 @@ class GroupCommit(Observer):
         if len(self._in_flight) >= self._settings.max_in_flight:
             return  # `on_applied` schedules again
         loop = asyncio.get_running_loop()
-        at = self._not_before if self._urgent else max(self._not_before, self._patient_until)
+        at = self._not_before if self._urgent else max(self._not_before, self._linger_until)
         wait = at - self._clock()
         if wait <= 0:
             self._flush_at = loop.call_soon(self._flush)
@@ -500,8 +500,8 @@ class GroupCommit(Observer):
         self._in_flight_slots += slots
         now = self._clock()
         self._not_before = self._spacing.after(written.weight, self._sizer.slots, self.pending, now)
-        patience_s = min(_PATIENT_FACTOR * self._settings.spacing_s, _MAX_PATIENCE_S)
-        self._patient_until = now + patience_s
+        linger_s = min(_LINGER_FACTOR * self._settings.spacing_s, _MAX_LINGER_S)
+        self._linger_until = now + linger_s
         single = slots == 1 if slots else self._single_submit
         self._single_submit = single and written.weight < BUSY_ITEMS
         self.load += (min(1.0, written.weight / self._sizer.slots) - self.load) * _LOAD_SHARE

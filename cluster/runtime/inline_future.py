@@ -1,6 +1,6 @@
 """A single-waiter future that bypasses the event loop (decision 0011).
 
-The watcher is notified within the call that settles the promise. Likewise, the producer is notified
+The watcher is notified within the call that settles the future. Likewise, the producer is notified
 within the call that abandons it.
 """
 
@@ -19,16 +19,16 @@ T = TypeVar("T")
 
 @trait
 class Watcher:
-    """Waits for a promise."""
+    """Waits for a future."""
 
     __slots__ = ()
 
     def settled(self) -> None:
-        """Called when the promise settles, from within the producer's work. Must not raise."""
+        """Called when the future settles, from within the producer's work. Must not raise."""
         raise NotImplementedError
 
 
-class Promise(Generic[T]):
+class InlineFuture(Generic[T]):
     """Settled once, with a result or an error. Watched or awaited by one waiter."""
 
     __slots__ = ("_done", "_error", "_result", "_watcher")
@@ -40,29 +40,29 @@ class Promise(Generic[T]):
         self._watcher: Watcher | None = None
 
     def done(self) -> bool:
-        """Return whether the promise is settled. Abandoning it does not settle it."""
+        """Return whether the future is settled. Abandoning it does not settle it."""
         return self._done
 
     def set_result(self, result: T) -> None:
-        """Settle the promise with a result."""
+        """Settle the future with a result."""
         self._result = result
         self._settle()
 
     def set_exception(self, error: BaseException) -> None:
-        """Settle the promise with an error, which `result` raises."""
+        """Settle the future with an error, which `result` raises."""
         self._error = error
         self._settle()
 
     def result(self) -> T:
         """Return the result or raise the error. Call at most once."""
-        assert self._done, "the promise is not settled yet"
+        assert self._done, "the future is not settled yet"
         if self._error is not None:
             raise self._take_error()
         return cast(T, self._result)
 
     def watch(self, watcher: Watcher) -> None:
-        """Notify `watcher` when the promise settles, or at once if it has."""
-        assert self._watcher is None, "a promise has one waiter"
+        """Notify `watcher` when the future settles, or at once if it has."""
+        assert self._watcher is None, "a future has one waiter"
         if self._done:
             watcher.settled()
         else:
@@ -76,7 +76,7 @@ class Promise(Generic[T]):
         self._watcher = None
 
     async def wait(self) -> T:
-        """Await the result. Cancelling the caller abandons the promise."""
+        """Await the result. Cancelling the caller abandons the future."""
         if not self._done:
             sleeper = _Sleeper()
             self.watch(sleeper)
@@ -94,14 +94,14 @@ class Promise(Generic[T]):
         """Remove and return the error.
 
         If kept, it would form a reference cycle with its traceback, which would also grow with each
-        promise that shares the error.
+        future that shares the error.
         """
         error, self._error = self._error, None
         assert error is not None
         return error.with_traceback(None)
 
     def _settle(self) -> None:
-        assert not self._done, "a promise is settled only once"
+        assert not self._done, "a future is settled only once"
         self._done = True
         watcher, self._watcher = self._watcher, None
         if watcher is not None:

@@ -34,7 +34,7 @@ class TimeSlice:
         if self.clock() >= self.ends_s:
             await self.yield_now()
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_time(self) -> None:
         """Wait until a slice has time left. Callers proceed in order, as many as fit in a slice.
 
         With `begin`, all that wait proceed in the next iteration, which suits only small steps.

@@ -109,5 +109,5 @@ def _first_of_every(every: Every, after_ms: int) -> int:
     assert every.interval_ms > 0
     if after_ms < every.anchor_ms:
         return every.anchor_ms
-    turns = (after_ms - every.anchor_ms) // every.interval_ms + 1
-    return every.anchor_ms + turns * every.interval_ms
+    intervals = (after_ms - every.anchor_ms) // every.interval_ms + 1
+    return every.anchor_ms + intervals * every.interval_ms

@@ -44,7 +44,7 @@ UNINDEXED: Final = Entries(b"", bytes(range(256)))
 """For a group that every search must check."""
 
 
-class Probe(NamedTuple):
+class IndexProbe(NamedTuple):
     """What a search looks up in an index."""
 
     value: bytes
@@ -138,13 +138,13 @@ Candidates = set[int] | None
 
 
 def candidates(
-    query: Query, look_up: Callable[[Probe], Candidates], by_id: Callable[[Term], set[int]]
+    query: Query, look_up: Callable[[IndexProbe], Candidates], by_id: Callable[[Term], set[int]]
 ) -> Candidates:
     """Combine the lookups in an index into a superset of a query's matches."""
 
     def probe(text: str, name: int | None) -> Candidates:
         value = struct.pack("<I", crc32(text.encode()))
-        return look_up(Probe(value, b"" if name is None else bytes([name])))
+        return look_up(IndexProbe(value, b"" if name is None else bytes([name])))
 
     def of_term(term: Term) -> Iterator[Candidates]:
         names = {"anywhere": None, "argument": _name_of(term.path)}

@@ -13,7 +13,7 @@ from typing import Final
 
 from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.search import hashing
-from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, Probe
+from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, IndexProbe
 from timeball.cluster.search.terms import Content, Query, names_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Job, payload_of
@@ -183,7 +183,7 @@ class PendingIndex(StateObserver):
             return None
         return hashing.candidates(query, self._look_up, lambda term: {term.job})
 
-    def _look_up(self, probe: Probe) -> Candidates:
+    def _look_up(self, probe: IndexProbe) -> Candidates:
         entries = self._buckets[probe.value[0]] if self._buckets else b""
         needle = probe.value[1:] + probe.name
         skipped = [of for name, of in self._skipped.items() if probe.name in (b"", bytes([name]))]

@@ -25,7 +25,7 @@ from timeball.cluster.maintenance.upgrade import level_error
 from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.raft.interface import Replica
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
@@ -38,8 +38,8 @@ from timeball.cluster.wire.ids import check_queue_name
 HOLD_S: Final = 120
 """How long a declaration withstands superseded ones after its last confirmation."""
 
-Propose = Callable[[AnyOperation], Promise[Any]]
-MAX_TURN_WAIT_S: Final = 1.0
+Propose = Callable[[AnyOperation], InlineFuture[Any]]
+MAX_SLOT_WAIT_S: Final = 1.0
 PARTLY_APPLIED: Final = "part of the batch may have been applied: retry the whole request"
 
 
@@ -88,7 +88,7 @@ class Services:
     """Requests that wait for an execution to end."""
     dispatcher: Dispatcher
     propose: Propose
-    """Submits one operation to the log. Awaiting the promise returns its result or raises."""
+    """Submits one operation to the log. Awaiting the future returns its result or raises."""
     congested: Callable[[], bool]
     """Whether proposals wait so long that new jobs should be rejected."""
     serving: Callable[[], bool]
@@ -124,7 +124,7 @@ class Services:
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
-    batch_turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
+    batch_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
     """Batches of jobs that are parsed at a time. With two, a slow one does not hold up the rest."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
@@ -180,17 +180,17 @@ class Services:
             raise Overloaded
 
     async def admit_batch(self) -> None:
-        """Take one of `batch_turns`, which the caller releases. Raises Overloaded.
+        """Take one of `batch_slots`, which the caller releases. Raises Overloaded.
 
-        A batch counts towards congestion only once it is proposed. Without turns, any number that
+        A batch counts towards congestion only once it is proposed. Without slots, any number that
         arrive together would be admitted, and parsing them would delay claims and reports.
         """
         self.require_capacity()
         clock = asyncio.get_running_loop().time
         arrived_s = clock()
-        await self.batch_turns.acquire()
-        if self.congested() or clock() - arrived_s > MAX_TURN_WAIT_S:
-            self.batch_turns.release()
+        await self.batch_slots.acquire()
+        if self.congested() or clock() - arrived_s > MAX_SLOT_WAIT_S:
+            self.batch_slots.release()
             raise Overloaded
 
     def require_queue(self, queue: str, prefix: str = "") -> None:
@@ -217,7 +217,7 @@ class Services:
             raise NotFound.at("queue", detail)
 
 
-async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:
+async def all_results(proposed: Sequence[InlineFuture[Any]]) -> list[Any]:
     """Wait for the operations that one request was split into, and return their results in order.
 
     If some failed and others may have been applied, the outcome of the whole request is unknown,
@@ -225,9 +225,9 @@ async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:
     """
     results: list[Any] = []
     failures: list[Exception] = []
-    for promise in proposed:
+    for future in proposed:
         try:
-            results.append(await promise.wait())
+            results.append(await future.wait())
         except Exception as error:  # noqa: BLE001 — raised below, when all parts have ended
             failures.append(error)
     if not failures:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import PermissionDenied
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -190,7 +190,7 @@ class ScopedCall:
         job = self.services.state.job(job_id)  # a call from before feature level 9
         return job is None or self.scope.allows(job.queue)
 
-    def propose(self, operation: AnyOperation) -> Promise[Any]:
+    def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
         """Propose an operation on existing jobs. Its effects stay within the caller's queues."""
         if self.scope is not None and self.services.state.level >= feature_levels.SCOPED_OPERATIONS:
             operation = Scoped(self.scope.patterns, operation)

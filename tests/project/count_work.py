@@ -1,6 +1,6 @@
 """Counts the lines that a leader executes for workloads: `count_work.py 100,1000 NAME...`.
 
-Prints, for each name and count, the lines in all and the most in one turn of the event loop. The
+Prints, for each name and count, the lines in all and the most in one event loop iteration. The
 node runs in virtual time, without sockets or disk, and interpreted: compiled code reports no lines.
 """
 
@@ -24,17 +24,17 @@ class Lines:
     """The lines executed in the server's modules."""
 
     def __init__(self):
-        self.total = self.longest_turn = self._turn_began = 0
+        self.total = self.longest_iteration = self._iteration_began = 0
 
     def count_from_here(self):
-        self.total = self.longest_turn = self._turn_began = 0
+        self.total = self.longest_iteration = self._iteration_began = 0
         sys.settrace(self._call)
 
     def _call(self, frame, _event, _argument):
         code = frame.f_code
         if code.co_name == "_run_once":
-            self.longest_turn = max(self.longest_turn, self.total - self._turn_began)
-            self._turn_began = self.total
+            self.longest_iteration = max(self.longest_iteration, self.total - self._iteration_began)
+            self._iteration_began = self.total
         module = frame.f_globals.get("__name__") or ""
         return self._line if module.startswith(("timeball.cluster", "timeball.wheel")) else None
 
@@ -139,7 +139,7 @@ async def run(workload, count):
     await workload(Session(send, lambda: virtual.now_ms), count, node)
     await virtual.rest()
     sys.settrace(None)
-    return {"total": LINES.total, "longest_turn": LINES.longest_turn}
+    return {"total": LINES.total, "longest_iteration": LINES.longest_iteration}
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from timeball.bench.load.generators.submitter import Submitter
 from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import LIMIT, Plan
 from timeball.client.testing.virtual_time import VirtualTime
-from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
+from timeball.cluster.config import Address, LimitsSection, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.server.node import Node, configure_gc
@@ -47,7 +47,7 @@ def make_leader(wall_clock_ms: Callable[[], int]) -> Node:
         secret=b"",
         nodes=(NodeSettings("leader", ADDRESS, ADDRESS),),
         queues=None,
-        limits=Limits(),
+        limits=LimitsSection(),
         process=Process(),
     )
     return Node(

@@ -31,4 +31,4 @@ def test_work_grows_linearly_with_each_user_controlled_dimension():
 def test_work_per_loop_iteration_does_not_grow_with_queues_or_keys():
     workloads = ("scrape", "list", "digest", "take-over", "due-together", "held-back-keys")
     work = count_work("1000,2500", *workloads)
-    assert not grew_more_than(1.3, work, "longest_turn")
+    assert not grew_more_than(1.3, work, "longest_iteration")

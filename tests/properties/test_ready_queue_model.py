@@ -30,7 +30,7 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
         self.gone: list[Waiting] = []
         self.names = 0
         self.arrivals = 0
-        self.turn = dict.fromkeys(range(10), 0)
+        self.cursor = dict.fromkeys(range(10), 0)
 
     @initialize(partitions=st.sampled_from([1, 2, 3, 16]))
     def begin(self, partitions: int) -> None:
@@ -40,10 +40,10 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
     def model_next(self) -> Waiting:
         priority = max(one.priority for one in self.waiting)
         rivals = [one for one in self.waiting if one.priority == priority]
-        partition = self.turn[priority] % self.partitions
+        partition = self.cursor[priority] % self.partitions
         while not any(one.partition == partition for one in rivals):
             partition = (partition + 1) % self.partitions
-        self.turn[priority] = partition + 1
+        self.cursor[priority] = partition + 1
         return min(
             (one for one in rivals if one.partition == partition),
             key=lambda one: (one.due_ms, one.sequence, one.arrival),

@@ -32,7 +32,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
         super().__init__()
         self.waiting: list[Waiting] = []
         self.names = 0
-        self.turns: dict[tuple[tuple[str, ...], int], int] = {}
+        self.cursors: dict[tuple[tuple[str, ...], int], int] = {}
 
     @initialize(partitions=st.sampled_from([1, 2, 3]))
     def begin(self, partitions: int) -> None:
@@ -44,8 +44,8 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
         rivals = [one for one in self.waiting if one.requires == requires]
         priority = max(one.priority for one in rivals)
         rivals = [one for one in rivals if one.priority == priority]
-        turn = self.turns.get((requires, priority), 0)
-        partitions = [(turn + step) % self.partitions for step in range(self.partitions)]
+        cursor = self.cursors.get((requires, priority), 0)
+        partitions = [(cursor + step) % self.partitions for step in range(self.partitions)]
         partition = next(p for p in partitions if any(one.partition == p for one in rivals))
         rivals = [one for one in rivals if one.partition == partition]
         return min(rivals, key=lambda one: (one.due_ms, one.name))
@@ -58,7 +58,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
                 break
             heads = [self.first_of(requires) for requires in sets]
             one = min(heads, key=lambda one: (-one.priority, one.due_ms, one.name))
-            self.turns[one.requires, one.priority] = one.partition + 1
+            self.cursors[one.requires, one.priority] = one.partition + 1
             self.waiting.remove(one)
             taken.append(one.name)
         return taken

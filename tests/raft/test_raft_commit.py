@@ -84,7 +84,7 @@ class Bench:
             CommitSettings(**settings),
             last_log_time=lambda: self.state_log_time,
             clock=lambda: self.loop.time() + self.stall_s,
-            may_wait=lambda op: op == "patient",
+            may_wait=lambda op: op == "can wait",
             blocks_proposer=lambda op: op == "blocking",
             announce=self.announced.append,
         )
@@ -94,7 +94,7 @@ class Bench:
         return [operations(entry) for entry in self.replica.log]
 
 
-async def turn() -> None:
+async def run_loop() -> None:
     await asyncio.sleep(0)
     await asyncio.sleep(0)
 
@@ -104,7 +104,7 @@ async def test_operations_of_one_loop_iteration_share_an_entry_and_get_their_own
     bench = Bench()
     futures = [bench.commit.propose(n) for n in range(3)]
     assert bench.replica.log == []
-    await turn()
+    await run_loop()
     assert bench.entries() == [[0, 1, 2]]
     assert not any(future.done() for future in futures)
     bench.replica.commit()
@@ -134,7 +134,7 @@ async def test_steps_of_one_job_are_written_and_announced_without_a_wait(items, 
     bench.replica.announced = 0
     for step in ("create", "claim", "complete"):
         bench.commit.propose(step, weight=items)
-        await turn()
+        await run_loop()
         while bench.replica.applied < len(bench.replica.log):
             bench.replica.commit()
     assert bench.replica.times == [0] * max(announced, 1)
@@ -147,7 +147,7 @@ async def test_an_operation_of_weight_zero_from_a_source_adds_no_wait():
     bench.commit.add_source(lambda *_: [("early claim", 0, bench.loop.create_future())])
     for step in ("call", "complete"):
         bench.commit.propose(step)
-        await turn()
+        await run_loop()
         bench.replica.commit()
     assert bench.entries() == [["call", "early claim"], ["complete", "early claim"]]
     assert bench.replica.times == [0, 0]
@@ -165,7 +165,7 @@ async def test_a_job_gets_no_early_claim_while_earlier_ones_are_in_flight_withou
     claims = [("early claim", 0, bench.loop.create_future())] if has_claim else []
     bench.commit.add_source(lambda *_: claims)
     bench.commit.propose("earlier", weight=jobs, is_new_work=True)
-    await turn()
+    await run_loop()
     bench.commit.propose("later", is_new_work=True)
     assert ("later" in bench.announced) == announced
     bench.replica.commit()
@@ -222,12 +222,12 @@ async def test_entry_spacing_depends_on_the_size_of_the_previous_entry(items, sp
     bench = Bench(spacing_s=0.005, entry_weight=700)
     for _ in range(5):
         bench.commit.propose("busy", weight=items)
-        await turn()
+        await run_loop()
         while bench.replica.applied < len(bench.replica.log):
             bench.replica.commit()
         await asyncio.sleep(spacing_s - 0.00005)
         bench.commit.propose("next")
-        await turn()
+        await run_loop()
         assert len(bench.replica.log) % 2 == 1, "not yet"
         await asyncio.sleep(0.0002)
         assert len(bench.replica.log) % 2 == 0
@@ -241,7 +241,7 @@ async def test_entry_spacing_depends_on_the_size_of_the_previous_entry(items, sp
 async def test_deferrable_operations_use_a_longer_entry_spacing(spacing_s, gap_s):
     bench = Bench(spacing_s=spacing_s)
     for _ in range(100):
-        bench.commit.propose("patient")
+        bench.commit.propose("can wait")
         await asyncio.sleep(0.001)
         while bench.replica.applied < len(bench.replica.log):
             bench.replica.commit()
@@ -257,7 +257,7 @@ async def test_deferrable_operations_join_an_urgent_entry(cause):
     bench = Bench()
     bench.commit.propose("first")
     await asyncio.sleep(0.005)
-    bench.commit.propose("patient")
+    bench.commit.propose("can wait")
     await asyncio.sleep(0.005)
     assert bench.entries() == [["first"]]
     if cause == "source":
@@ -265,8 +265,8 @@ async def test_deferrable_operations_join_an_urgent_entry(cause):
         bench.commit.wake()
     else:
         bench.commit.propose("urgent")
-    await turn()
-    assert bench.entries() == [["first"], ["patient", "urgent"]]
+    await run_loop()
+    assert bench.entries() == [["first"], ["can wait", "urgent"]]
 
 
 @virtual
@@ -274,11 +274,11 @@ async def test_blocking_operation_skips_the_spacing_unless_an_entry_is_in_flight
     bench = Bench()
     for _ in range(3):
         bench.commit.propose("blocking", weight=2)
-        await turn()
+        await run_loop()
         bench.replica.commit()
     for _ in range(2):
         bench.commit.propose("blocking", weight=2)
-        await turn()
+        await run_loop()
     assert bench.replica.times == [0] * 4
 
 
@@ -288,10 +288,10 @@ async def test_blocking_operation_keeps_the_spacing_under_load():
     for _ in range(5):
         await asyncio.sleep(0.01)
         bench.commit.propose("busy", weight=70)
-        await turn()
+        await run_loop()
         bench.replica.commit()
     bench.commit.propose("blocking")
-    await turn()
+    await run_loop()
     assert bench.entries() == [["busy"]] * 5
 
 
@@ -316,7 +316,7 @@ async def test_at_most_three_entries_are_in_flight_and_other_operations_queue_up
         await asyncio.sleep(0.01)
     assert bench.entries() == [[0], [1], [2]]
     bench.replica.commit()
-    await turn()
+    await run_loop()
     assert bench.entries() == [[0], [1], [2], [3, 4, 5, 6, 7, 8, 9]]
 
 
@@ -400,7 +400,7 @@ async def test_proposal_queue_is_bounded_by_count_and_by_bytes():
     futures = [bench.commit.propose(n, size=400) for n in range(3)]
     with pytest.raises(Overloaded):
         futures[2].result()
-    await turn()
+    await run_loop()
     assert not bench.commit.propose(9, size=900).done(), "what was written waits no more"
 
 
@@ -416,12 +416,12 @@ async def test_group_commit_is_congested_while_its_oldest_proposal_waits_too_lon
     assert bench.commit.congested, "what is written counts until it is committed"
     bench.replica.commit()
     assert not bench.commit.congested, "the second has waited for 0.21 s"
-    await turn()
+    await run_loop()
     bench.commit.propose("third")
     await asyncio.sleep(0.3)
     assert bench.commit.congested
     bench.replica.commit()
-    await turn()
+    await run_loop()
     assert not bench.commit.congested
     bench.replica.commit()
     await asyncio.sleep(10)
@@ -504,7 +504,7 @@ async def test_burst_is_admitted_according_to_the_previously_measured_drain_rate
         bench.commit.propose("create", is_new_work=True)
         taken += 1
     assert taken in (50, 51), "half a second's worth"
-    await turn()
+    await run_loop()
     assert bench.commit.pending < 45
     assert bench.commit.congested, "what is written counts until it is committed"
 
@@ -551,7 +551,7 @@ async def test_entry_too_full_for_a_waiting_batch_does_not_set_the_drain_rate_to
     bench = Bench(entry_weight=1_000, max_in_flight=1)
     for _ in range(2):
         bench.commit.propose("batch", weight=1_000, is_new_work=True)
-    await turn()
+    await run_loop()
     bench.commit.propose("grants", weight=500)
     for _ in range(3):
         await asyncio.sleep(0.01)
@@ -627,7 +627,7 @@ def test_overload_is_rejected_up_front_and_admitted_work_finishes_in_time(load: 
 async def test_each_proposal_ends_by_its_deadline():
     bench = Bench(deadline_s=1, max_in_flight=1)
     written = bench.commit.propose("written")
-    await turn()
+    await run_loop()
     waiting = bench.commit.propose("waiting")
     await asyncio.sleep(1.1)
     with pytest.raises(OutcomeUnknown):
@@ -644,7 +644,7 @@ async def test_each_proposal_ends_by_its_deadline():
 async def test_leadership_loss_gives_outcome_unknown_only_for_written_proposals():
     bench = Bench(max_in_flight=1)
     written = bench.commit.propose("written")
-    await turn()
+    await run_loop()
     waiting = bench.commit.propose("waiting")
     bench.replica.step_down()
     with pytest.raises(OutcomeUnknown):
@@ -662,7 +662,7 @@ async def test_leadership_loss_gives_outcome_unknown_only_for_written_proposals(
 async def test_halt_fails_all_pending_proposals():
     bench = Bench(max_in_flight=1)
     written = bench.commit.propose("written")
-    await turn()
+    await run_loop()
     bench.replica.observer.on_halt("the disk is gone")
     with pytest.raises(OutcomeUnknown):
         written.result()
@@ -673,7 +673,7 @@ async def test_an_entry_that_was_written_in_part_has_an_unknown_outcome():
     bench = Bench()
     bench.replica.fault = OutcomeUnknown("the node stopped itself")
     future = bench.commit.propose("x")
-    await turn()
+    await run_loop()
     with pytest.raises(OutcomeUnknown):
         future.result()
 
@@ -685,7 +685,7 @@ async def test_exception_during_append_gives_outcome_unknown_and_reaches_the_loo
     bench.loop.set_exception_handler(lambda _loop, context: observed.append(context))
     bench.replica.fault = ValueError("a defect")
     future = bench.commit.propose("x")
-    await turn()
+    await run_loop()
     with pytest.raises(OutcomeUnknown):
         future.result()
     assert [context["exception"] for context in observed] == [bench.replica.fault]
@@ -696,7 +696,7 @@ async def test_nothing_is_proposed_before_the_barrier_or_while_the_log_rejects_a
     bench = Bench()
     bench.replica.refuse = True
     future = bench.commit.propose("x")
-    await turn()
+    await run_loop()
     with pytest.raises(NotLeader):
         future.result()
     bench.replica.observer.on_leadership(None)
@@ -711,7 +711,7 @@ async def test_cancelled_proposal_futures_do_not_affect_other_proposals():
     bench = Bench()
     early, late, kept = (bench.commit.propose(op) for op in ("early", "late", "kept"))
     early.cancel()
-    await turn()
+    await run_loop()
     assert bench.entries() == [["late", "kept"]]
     late.cancel()
     bench.replica.commit()
@@ -738,7 +738,7 @@ async def test_entry_log_time_is_never_earlier_than_the_time_an_operation_was_pl
     bench = Bench()
     decided = bench.commit.propose("decided", as_of_ms=1000)
     bench.wall_ms = 400  # set back before the entry is put together
-    await turn()
+    await run_loop()
     bench.replica.commit()
     assert decided.done()
     bench.commit.propose("next")
@@ -768,7 +768,7 @@ async def test_operation_sources_are_polled_when_an_entry_is_assembled():
     bench.commit.add_source(source)
     bench.commit.propose("proposed")
     source.items.append(("claim", 1))  # after the proposal, before the entry
-    await turn()
+    await run_loop()
     assert bench.entries() == [["proposed", "claim"]]
     assert source.asked_at == [1000]
     bench.replica.commit()
@@ -783,7 +783,7 @@ async def test_wake_polls_the_sources_and_writes_no_entry_if_they_are_empty():
     await asyncio.sleep(1)
     assert bench.replica.log == []
     bench.commit.wake()
-    await turn()
+    await run_loop()
     assert bench.entries() == [["claim"]]
     bench.commit.wake()
     await asyncio.sleep(1)
@@ -796,7 +796,7 @@ async def test_source_keeps_operations_that_do_not_fit_and_is_polled_again():
     source = Source(*[(n, 1000) for n in range(10)])
     bench.commit.add_source(source)
     bench.commit.wake()
-    await turn()
+    await run_loop()
     assert bench.entries() == [[0, 1, 2, 3]]
     assert len(source.items) == 5, "it was not asked for more than one that had no room"
     await asyncio.sleep(0.1)
@@ -866,7 +866,7 @@ async def test_source_is_passed_the_remaining_entry_capacity():
     bench.commit.add_source(taker)
     bench.commit.add_source(source)
     bench.commit.propose("light", weight=20)
-    await turn()
+    await run_loop()
     bench.commit.propose("heavy", weight=90)
     await asyncio.sleep(0.01)
     assert observed[:2] == [80, 50]
@@ -880,7 +880,7 @@ async def test_sources_get_their_share_of_an_entry_under_load():
         bench.commit.propose(f"p{number}", weight=1024)
     source = Source(*[(f"s{n}", 512) for n in range(20)])
     bench.commit.add_source(source)
-    await turn()
+    await run_loop()
     assert bench.entries()[0] == ["p0", "p1", "s0", "s1", "s2", "s3"]
 
 
@@ -962,8 +962,8 @@ async def test_stream_of_heavy_operations_does_not_starve_sources():
     bench.commit.add_source(Source(*[(f"s{n}", 25) for n in range(20)]))
     bench.commit.wake()
     await asyncio.sleep(0.1)
-    turns = [{name.rstrip("0123456789") for name in entry} for entry in bench.entries()]
-    assert turns[:6] == [{"heavy"}, {"s"}] * 3
+    kinds = [{name.rstrip("0123456789") for name in entry} for entry in bench.entries()]
+    assert kinds[:6] == [{"heavy"}, {"s"}] * 3
 
 
 @pytest.mark.parametrize(
@@ -1069,7 +1069,7 @@ async def test_failing_source_loses_no_operation_already_collected():
 async def test_an_operation_that_cannot_be_encoded_ends_with_an_error():
     bench = Bench()
     future = bench.commit.propose(object())
-    await turn()
+    await run_loop()
     with pytest.raises(ConsensusError, match="nothing was proposed"):
         future.result()
     assert isinstance(bench.loop.failures.pop()["exception"], TypeError)
@@ -1197,7 +1197,7 @@ async def test_many_lost_proposals_all_end_and_are_freed():
 async def test_proposal_is_resolved_only_by_its_own_entry_and_term():
     bench = Bench()
     mine = bench.commit.propose("mine")
-    await turn()
+    await run_loop()
     others = Applied(["another's verdict"])
     bench.replica.observer.on_applied(9, bench.replica.term, b"another's", others)
     assert not mine.done(), "that was another entry"
@@ -1238,7 +1238,7 @@ async def test_operation_that_may_not_be_proposed_fails_without_affecting_the_ot
     assert refused.exception() is error
     source = Source(("new from a source", 1), ("old from a source", 1))
     bench.commit.add_source(source)
-    await turn()
+    await run_loop()
     bench.replica.commit()
     assert sorted(bench.entries()[0]) == ["old from a source", "old one"]
     assert taken.result() in ((1, 0), (1, 1))

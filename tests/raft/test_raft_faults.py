@@ -465,7 +465,7 @@ async def test_exception_in_an_observer_does_not_apply_an_entry_twice():
 
 @virtual
 async def test_long_backlog_is_applied_over_several_loop_iterations():
-    puppet = await Puppet.start(max_apply_per_turn=10)
+    puppet = await Puppet.start(max_apply_per_iteration=10)
     puppet.follow(*[(1, b"%d" % n) for n in range(35)], commit=35)
     seen = []
     for _ in range(8):
@@ -526,7 +526,7 @@ async def test_a_follower_acknowledges_before_it_applies():
     await asyncio.sleep(0)  # the sync begins
     await asyncio.sleep(0)
     assert puppet.heard(AppendReply) == [AppendReply(1, True, 2)]
-    assert puppet.consensus.applied_index == 0, "sockets are written at the end of the turn"
+    assert puppet.consensus.applied_index == 0, "sockets are written at the end of the iteration"
     await asyncio.sleep(0)
     assert puppet.consensus.applied_index == 1
 
@@ -867,7 +867,7 @@ async def test_entries_of_earlier_terms_are_not_committed_by_counting_replicas()
 # Defect O1 of decision 0002.
 @virtual
 async def test_leadership_is_announced_only_after_its_barrier_entry_is_applied():
-    puppet = await Puppet.start(max_apply_per_turn=4)
+    puppet = await Puppet.start(max_apply_per_iteration=4)
     puppet.follow(*[(1, b"%d" % n) for n in range(10)])
     await puppet.settle()
     await asyncio.sleep(1)

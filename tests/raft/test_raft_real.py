@@ -19,7 +19,7 @@ from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.members import ClusterMember, Members
 
-PATIENT = {"election_min_s": 1.5, "election_max_s": 2.0, "leader_fallback_s": 10.0}
+LONG_TIMEOUTS = {"election_min_s": 1.5, "election_max_s": 2.0, "leader_fallback_s": 10.0}
 """A stall of the host must not depose the leader. `test_raft_cluster.py` times elections."""
 
 
@@ -34,7 +34,7 @@ class Node:
             b"the secret of the cluster",
             self.machine,
             RaftSettings(
-                snapshot_entries=40, trailing_entries=5, snapshot_chunk_bytes=500, **PATIENT
+                snapshot_entries=40, trailing_entries=5, snapshot_chunk_bytes=500, **LONG_TIMEOUTS
             ),
             clock=loop.time,
             rng=random.Random(name),

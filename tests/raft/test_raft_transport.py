@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.transport.connection import Connection
+from timeball.cluster.raft.transport.connection import PeerConnection
 from timeball.cluster.raft.transport.handshake import (
     MAX_HANDSHAKE_FRAME,
     VERSION,
@@ -522,7 +522,7 @@ async def test_peer_rejections_are_always_counted_but_logged_at_a_limited_rate(
     network = TcpNetwork(
         "a", {"a": ("h", 1)}, CLUSTER, SECRET, SETTINGS, lambda: now, random.Random(1)
     )
-    connection = Connection(network, None)
+    connection = PeerConnection(network, None)
     for _ in range(50):
         network.refused(connection, "a wrong secret")
     now = 11.0

@@ -82,18 +82,18 @@ def test_rest_of_a_long_loop_iteration_runs_before_the_next_iteration(world: Wor
     one = Process(world.loop, "one")
     done: list[str] = []
 
-    def turn() -> None:
+    def iterate() -> None:
         one.call_now(done.append, "at once")
-        world.loop.call_soon(lambda: one.call_now(done.append, "next turn"))
+        world.loop.call_soon(lambda: one.call_now(done.append, "next iteration"))
         world.loop.consume(1)
         one.call_now(done.append, "later")
 
-    one.call_at(1, turn)
+    one.call_at(1, iterate)
     world.run_to(1.5)
     assert done == ["at once"]
     world.run_to(3)
-    assert done == ["at once", "later", "next turn"]
-    one.call_at(4, turn)
+    assert done == ["at once", "later", "next iteration"]
+    one.call_at(4, iterate)
     world.at(4.5, one.kill)
     world.run_to(6)
     assert done[3:] == ["at once"]
@@ -193,14 +193,14 @@ def test_process_killed_during_a_sync_runs_nothing_after_it(world: World):
     disk, other = written.disk, PATH.with_name("other")
     disk.sync_s = 1
 
-    def turn() -> None:
+    def iterate() -> None:
         written.append(b"def")
         written.sync()
         written.append(b"ghi")
         disk.replace(PATH, other)
         disk.create(PATH).append(b"new")
 
-    written.process.call_at(3, turn)
+    written.process.call_at(3, iterate)
     world.run_to(3.1)
     assert disk.names(PATH.parent) == ["journal-1", "other"]
     disk.interrupt()

@@ -11,7 +11,7 @@ from timeball.cluster.api.pipeline.router import Router
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.raft.errors import ConsensusError
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema.definitions import RetryPolicy
@@ -176,7 +176,7 @@ def make_services(decide=None, **parts):
     }
 
     def propose(operation):
-        result = Promise()
+        result = InlineFuture()
         try:
             result.set_result(decide(operation))
         except ConsensusError as error:

@@ -630,7 +630,7 @@ class Cluster:
         await self.start(name)
         leader = await self.elected()
         await leader.consensus.add_member(name, (name, 1), "")
-        await self.wait(lambda: name in leader.consensus._engine.roster.committed.voters)
+        await self.wait(lambda: name in leader.consensus._engine.member_tracker.committed.voters)
 
     async def remove(self, name: str) -> None:
         """Remove a node that is not the leader. If it is running, wait until it has stopped."""

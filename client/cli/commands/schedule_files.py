@@ -23,7 +23,7 @@ from timeball.client.cli.schedule_files.crontab import read_crontab
 from timeball.client.cli.schedule_files.crontab_mail import MailRules
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
-from timeball.client.cli.schedule_files.upload import Change, Declaration, InvalidFile, Upload
+from timeball.client.cli.schedule_files.upload import FileJob, InvalidFile, Upload, UploadChange
 from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.definitions.times import ScheduleWarning
@@ -198,12 +198,12 @@ async def _list(
 
 def _run(
     cli: CliContext,
-    jobs: list[Declaration],
+    jobs: list[FileJob],
     options: messages.ScheduleApply,
     notes: list[str],
     mail: MailRules | None = None,
 ) -> None:
-    async def run(client: Client) -> list[Change]:
+    async def run(client: Client) -> list[UploadChange]:
         warnings.simplefilter("ignore", ScheduleWarning)  # the check has them, with their lines
         upload = Upload(client, jobs, options)
         await upload.check(_progress)
@@ -226,7 +226,7 @@ def _run(
     cli.show(result, lambda _: _report(changes, rules, options.dry_run))
 
 
-def _report(changes: list[Change], rules: list[Change], dry_run: bool) -> str:
+def _report(changes: list[UploadChange], rules: list[UploadChange], dry_run: bool) -> str:
     verbs = {action: f"would {action}" if dry_run else done for action, done in _DONE.items()}
     lines = []
     for change in changes:

@@ -44,7 +44,7 @@ _SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 Likelihood = Literal["certain", "likely", "possible", "no"]
 
 
-class Entry(NamedTuple):
+class CrontabEntry(NamedTuple):
     """One job of a crontab, with the settings that were in effect on its line."""
 
     line: int
@@ -59,9 +59,9 @@ class Entry(NamedTuple):
 class Crontab(NamedTuple):
     """The jobs of a crontab, and warnings about what they leave out, with file and line."""
 
-    entries: list[Entry]
+    entries: list[CrontabEntry]
     warnings: list[str]
-    left_out: list[Entry]
+    left_out: list[CrontabEntry]
     """Lines whose times give no job, such as 31 February."""
 
 
@@ -191,7 +191,7 @@ class _Reader:
         times = translate(expression, command.command)
         for warning in times.warnings:
             self._warn(warning)
-        entry = Entry(
+        entry = CrontabEntry(
             self._line,
             times.expression or expression,
             self._time_zone,

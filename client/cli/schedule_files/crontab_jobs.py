@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from timeball.client import messages
-from timeball.client.cli.schedule_files.crontab import Entry
+from timeball.client.cli.schedule_files.crontab import CrontabEntry
 from timeball.client.cli.schedule_files.crontab_mail import rule_name
-from timeball.client.cli.schedule_files.upload import Declaration
+from timeball.client.cli.schedule_files.upload import FileJob
 from timeball.client.runners.job_command import Command
 
 _MAX_READABLE = 48
@@ -46,10 +46,10 @@ class Import(NamedTuple):
 
 
 def declare(
-    how: Import, entries: Sequence[Entry], existing: Sequence[messages.ScheduleView]
-) -> list[Declaration]:
+    how: Import, entries: Sequence[CrontabEntry], existing: Sequence[messages.ScheduleView]
+) -> list[FileJob]:
     """Name each entry. `existing` are the jobs of the crontab's previous import."""
-    by_name: defaultdict[str, list[Entry]] = defaultdict(list)
+    by_name: defaultdict[str, list[CrontabEntry]] = defaultdict(list)
     for entry in entries:
         by_name[_name(how, entry.command)].append(entry)
     previous: defaultdict[str, list[messages.ScheduleView]] = defaultdict(list)
@@ -60,12 +60,14 @@ def declare(
     for name, same in by_name.items():
         names |= _number(name, same, previous[name])
     return [
-        Declaration(names[entry.line], _job(how, entry), functools.partial(_locate, how, entry))
+        FileJob(names[entry.line], _job(how, entry), functools.partial(_locate, how, entry))
         for entry in entries
     ]
 
 
-def is_unrelated(entries: Sequence[Entry], existing: Sequence[messages.ScheduleView]) -> bool:
+def is_unrelated(
+    entries: Sequence[CrontabEntry], existing: Sequence[messages.ScheduleView]
+) -> bool:
     """Whether the jobs of an earlier import share neither a command nor a time with `entries`."""
     commands = {entry.command.command for entry in entries}
     expressions = {entry.expression for entry in entries}
@@ -104,7 +106,7 @@ def _name(how: Import, command: Command) -> str:
 
 
 def _number(
-    name: str, entries: Sequence[Entry], previous: Sequence[messages.ScheduleView]
+    name: str, entries: Sequence[CrontabEntry], previous: Sequence[messages.ScheduleView]
 ) -> dict[int, str]:
     """Name the lines that have the same command. Each keeps the most similar earlier job."""
     free, names = list(previous), {}
@@ -121,7 +123,7 @@ def _number(
     return {entry.line: names.get(entry.line) or next(unused) for entry in entries}
 
 
-def _likeness(entry: Entry, view: messages.ScheduleView) -> int:
+def _likeness(entry: CrontabEntry, view: messages.ScheduleView) -> int:
     """2: the same times, zone and variables; 1: the same times; 0: only the same command."""
     schedule = view.job.schedule
     if not isinstance(schedule, messages.Cron) or schedule.expression != entry.expression:
@@ -135,7 +137,7 @@ def _expression(view: messages.ScheduleView) -> str:
     return schedule.expression if isinstance(schedule, messages.Cron) else ""
 
 
-def _job(how: Import, entry: Entry) -> messages.JobPut:
+def _job(how: Import, entry: CrontabEntry) -> messages.JobPut:
     zone = entry.time_zone or how.time_zone
     mail = rule_name(how.owner, how.queue, entry.command.env)
     return messages.JobPut(
@@ -150,7 +152,7 @@ def _job(how: Import, entry: Entry) -> messages.JobPut:
     )
 
 
-def _locate(how: Import, entry: Entry, field: str) -> str:
+def _locate(how: Import, entry: CrontabEntry, field: str) -> str:
     if field != "schedule.time_zone":
         return f"{how.source}:{entry.line}"
     return f"{how.source}:{entry.time_zone_line}: CRON_TZ" if entry.time_zone else "--time-zone"

@@ -16,7 +16,7 @@ import click
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
-from timeball.client.cli.schedule_files.upload import Change
+from timeball.client.cli.schedule_files.upload import UploadChange
 from timeball.client.compatibility.older_servers import lacks_route
 from timeball.client.errors import Conflict, PermissionDenied, TimeballError
 
@@ -52,7 +52,7 @@ class MailRules:
             if (name := rule_name(owner, queue, env))
         }
         """The job of each rule, by name."""
-        self.changes: list[Change] = []
+        self.changes: list[UploadChange] = []
         self._existing: dict[str, messages.NotificationRuleView] = {}
 
     async def check(self, client: Client) -> list[str]:
@@ -67,11 +67,11 @@ class MailRules:
         self._existing = {r.name: r for r in rules if (r.owner, r.condition.queues) == mine}
         for name, job in self.jobs.items():
             if name not in self._existing:
-                self.changes.append(Change("create", name, _describe(job)))
+                self.changes.append(UploadChange("create", name, _describe(job)))
             elif self._existing[name].job.queue != job.queue:
-                self.changes.append(Change("change", name, _describe(job), ["queue"]))
+                self.changes.append(UploadChange("change", name, _describe(job), ["queue"]))
         for name in sorted(self._existing.keys() - self.jobs.keys()):
-            self.changes.append(Change("remove", name, _describe(self._existing[name].job)))
+            self.changes.append(UploadChange("remove", name, _describe(self._existing[name].job)))
         return []
 
     async def apply(self, client: Client) -> list[str]:

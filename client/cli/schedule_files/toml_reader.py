@@ -16,7 +16,7 @@ from timeball.client import messages
 from timeball.client.cli.options.types import parse_duration
 from timeball.client.cli.schedule_files import keys
 from timeball.client.cli.schedule_files.keys import KeyLines
-from timeball.client.cli.schedule_files.upload import Declaration, InvalidFile
+from timeball.client.cli.schedule_files.upload import FileJob, InvalidFile
 from timeball.client.messages.validation import explain, explain_json, suggestion
 from timeball.client.runners.job_command import Command
 
@@ -35,7 +35,7 @@ class ScheduleFile(NamedTuple):
     """The jobs of a file, and the owner that they have by default ("" for none)."""
 
     owner: str
-    declarations: list[Declaration]
+    declarations: list[FileJob]
 
 
 class _InvalidKey(Exception):
@@ -72,7 +72,7 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
     for name, table in schedules.items():
         try:
             job = _job(name, _table(table, ""), defaults, owner)
-            declarations.append(Declaration(name, job, functools.partial(locate, name)))
+            declarations.append(FileJob(name, job, functools.partial(locate, name)))
         except _InvalidKey as error:
             problems.append(f"{place(name, error.key)}: {error.detail}")
     if problems:

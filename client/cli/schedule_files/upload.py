@@ -29,7 +29,7 @@ _BATCH_JOBS = 500
 _BATCH_BYTES = messages.MAX_BODY_BYTES // 2
 
 
-class Declaration(NamedTuple):
+class FileJob(NamedTuple):
     """One named job of a file."""
 
     name: str
@@ -48,7 +48,7 @@ class InvalidFile(click.ClickException):
         super().__init__("\n".join([*lines, "Nothing was changed."]))
 
 
-class Change(msgspec.Struct, frozen=True, omit_defaults=True):
+class UploadChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """What happens to one job. "ended" is a declared job that has no future run time."""
 
     action: Literal["create", "change", "remove", "unchanged", "ended"]
@@ -63,12 +63,12 @@ class Upload:
     """One run of `schedule apply` or `import`. `options` is the request without its jobs."""
 
     def __init__(
-        self, client: Client, declarations: Sequence[Declaration], options: messages.ScheduleApply
+        self, client: Client, declarations: Sequence[FileJob], options: messages.ScheduleApply
     ) -> None:
         self._client = client
         self._declarations = declarations
         self._options = options
-        self.changes: dict[str, Change] = {}
+        self.changes: dict[str, UploadChange] = {}
         """By name: one per declaration, in order, then the removals."""
         self.warnings: list[str] = []
 
@@ -124,7 +124,7 @@ class Upload:
                 " the command again to make the rest."
             ) from error
 
-    async def _send(self, batch: list[Declaration], **fields: object) -> messages.SchedulesApplied:
+    async def _send(self, batch: list[FileJob], **fields: object) -> messages.SchedulesApplied:
         jobs = tuple(messages.NamedJob(declared.name, declared.job) for declared in batch)
         request = replace(self._options, jobs=jobs, prune=None, **fields)
         return await self._client.apply_schedules(request)
@@ -142,26 +142,26 @@ class Upload:
 
         async for response in paginate(send):
             for job in response.removed:
-                change = Change("remove", job.name, job.description, job_id=job.job_id)
+                change = UploadChange("remove", job.name, job.description, job_id=job.job_id)
                 self.changes[job.name] = change
             yield len(response.removed)
 
     def _record(self, name: str, checked: messages.CheckedJob) -> None:
         if checked.status != "refused":
             fields = [field.removesuffix("_ms") for field in checked.changes]
-            self.changes[name] = Change(
+            self.changes[name] = UploadChange(
                 checked.status, name, checked.description, fields, checked.job_id, checked.version
             )
 
 
-def _located(declared: Declaration, problem: messages.Problem) -> list[str]:
+def _located(declared: FileJob, problem: messages.Problem) -> list[str]:
     errors = problem.errors or [messages.FieldError("", problem.detail or problem.title)]
     return [f"{declared.locate(error.field)}: {error.detail}" for error in errors]
 
 
-def _batches(declarations: Sequence[Declaration]) -> Iterator[list[Declaration]]:
+def _batches(declarations: Sequence[FileJob]) -> Iterator[list[FileJob]]:
     """Split declarations into requests. Raises `InvalidFile` for one that cannot be sent."""
-    batch: list[Declaration] = []
+    batch: list[FileJob] = []
     size = 0
     for declared in declarations:
         try:

@@ -38,7 +38,7 @@ from timeball.client.durable.record.calls import (
 )
 from timeball.client.durable.record.checkpoint_values import is_raised, warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.names import Changes, Names
+from timeball.client.durable.record.names import CodeChanges, UsedNames
 from timeball.client.durable.record.raised import (
     KINDS_WITH_EFFECTS,
     Raised,
@@ -46,8 +46,8 @@ from timeball.client.durable.record.raised import (
     decode_error,
 )
 from timeball.client.durable.record.table import CheckpointTable, copied
-from timeball.client.durable.record.writers import Writer
-from timeball.client.durable.replay.interruptions import Cleanup, Interruptions
+from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.replay.interruptions import CleanupPoint, Interruptions
 from timeball.client.durable.replay.time_limits import Expired, TimeLimits
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
@@ -63,7 +63,7 @@ class CallRunner:
     def __init__(
         self,
         run: Durable,
-        writer: Writer,
+        writer: RunWriter,
         context: ExecutionContext,
         decision: Decision,
         table: CheckpointTable,
@@ -85,13 +85,13 @@ class CallRunner:
 
     def begin(self) -> None:
         """Create the state of one call of the handler."""
-        self._names = Names()
+        self._names = UsedNames()
         self.has_closed_inbox = False
         self._waits.scopes.rewind()
         self.raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
-        self._changes = Changes(self._context, self._table)
-        self.cleanup = Cleanup(self._context, self._table, self._writer.clock)
+        self._changes = CodeChanges(self._context, self._table)
+        self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.limits = TimeLimits(
             self._writer,
@@ -218,7 +218,7 @@ class CallRunner:
                 interruptions.unfinished[call.name] = task
                 interruptions.unreached.discard(call.name)
         if task is not None and len(interruptions.unfinished) > len(calls):
-            self._waits.turns.note_overlap(task)
+            self._waits.sequencer.note_overlap(task)
         is_cancelled = False
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
@@ -237,12 +237,12 @@ class CallRunner:
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)
             if then is None:
-                await self._waits.take_turn(calls[0].name, task, is_new)
+                await self._waits.until_released(calls[0].name, task, is_new)
                 self.patches.note_outcome(calls[0].name, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)  # another branch has found their deadline
             else:
-                with self._waits.turns.paused():
+                with self._waits.sequencer.paused():
                     await then(calls, blocking)
         except BaseException as error:
             if not (self._decision.is_made or is_cancelled):
@@ -317,13 +317,13 @@ class CallRunner:
     async def _settle_or_raise(
         self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
     ) -> None:
-        """The error of a function is an outcome too, so it waits for its turn."""
+        """The error of a function is an outcome too, so it waits for its release."""
         try:
             await self._settle(calls, task, may_stay)
         except Exception:
             if not (self._decision.is_made or self._context.is_interrupted):
                 await self.errors.mark_tried(calls[0], task is None)
-                await self._waits.take_turn(calls[0].name, task, is_new=True)
+                await self._waits.until_released(calls[0].name, task, is_new=True)
             raise
 
     async def _settle(
@@ -427,7 +427,7 @@ class CallRunner:
 
 
 async def _go_on(_calls: Sequence[DurableCall], _blocking: bool) -> None:
-    """A new deadline has no outcome that would take a turn."""
+    """A new deadline has no outcome that the sequencer would order."""
 
 
 def _winner_marker(call: DurableCall) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 
-from timeball.client.durable.replay.interruptions import Cleanup
+from timeball.client.durable.replay.interruptions import CleanupPoint
 from timeball.client.durable.replay.time_limits import TimeLimits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.transport.scopes import current_loop
@@ -19,7 +19,7 @@ _CHECK_S, _MAX_CHECKS = 0.05, 100
 
 
 async def stop_if_unreached(
-    context: ExecutionContext, limits: TimeLimits, cleanup: Cleanup, blocking: bool
+    context: ExecutionContext, limits: TimeLimits, cleanup: CleanupPoint, blocking: bool
 ) -> None:
     """Return if the caller may make a new change. With `blocking` it never suspends."""
     is_thread = current_loop() is None

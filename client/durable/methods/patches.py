@@ -8,7 +8,7 @@ call that the replay has yet to make, and no answer, then code without the patch
 Outcomes are replayed in their recorded order (see `order`), so this holds across async branches,
 unless one waits outside a durable call and lags behind. That does not matter to a branch that has
 got further than in any earlier run. Any other is warned about if no stored call of its own follows.
-An answer never waits and takes no turn, so adding or removing a patch changes no race.
+An answer never waits and bypasses the sequencer, so adding or removing a patch changes no race.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from contextvars import ContextVar
 
 from timeball.client.durable.observed.branches import Task, current_branch, is_alone, root_of
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.durable.record.names import TRIED, Names
+from timeball.client.durable.record.names import TRIED, UsedNames
 from timeball.client.durable.record.raised import MARKER
 from timeball.client.durable.record.table import PATCH, CheckpointTable
 from timeball.client.durable.replay.interruptions import calls_behind
@@ -68,7 +68,7 @@ class Patches:
                 self._stored_reasons[name, number] = reason
         self._doubted: set[str] = set()
         """The patches that may be False only because of the calls of another branch."""
-        self._names = Names()
+        self._names = UsedNames()
         self._passes: dict[str, tuple[object, int, bool]] = {}
         """By name: the line that has asked first, how often it has, and its latest answer."""
         self._asking: dict[threading.Thread, int] = {}
@@ -86,7 +86,7 @@ class Patches:
 
     def note_outcome(self, name: str, task: Task | None) -> None:
         """Record that the current branch sees the outcome of a call."""
-        is_first_seen = name in self._places and name in self._waits.turns.newly_placed
+        is_first_seen = name in self._places and name in self._waits.sequencer.newly_placed
         # The handler's own task may have been alone in an earlier run, which then recorded nothing.
         if is_first_seen and task is not None and root_of(task) is not task:
             _AHEAD.set(self)

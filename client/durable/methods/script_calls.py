@@ -26,7 +26,7 @@ from timeball.client.durable.methods import script_channel as channel
 from timeball.client.durable.methods.script_channel import Finished
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
-from timeball.client.handlers.exits import ORIGINS, TICKS, Origin
+from timeball.client.handlers.exits import ORIGINS, TICKS, TaskOrigin
 from timeball.client.handlers.request_methods import TaskRequest
 from timeball.client.messages import MAX_BODY_BYTES, NewJob
 
@@ -80,7 +80,7 @@ class ScriptCalls:
             connection = socket.socket(fileno=descriptor)
             branch = asyncio.create_task(self._converse(connection, kill))
             # As its own root, the branch can suspend while the handler waits for the script.
-            ORIGINS[branch] = Origin(ref(branch), ref(handler), next(TICKS))
+            ORIGINS[branch] = TaskOrigin(ref(branch), ref(handler), next(TICKS))
             self._branches.add(branch)
             branch.add_done_callback(self._branches.discard)
 

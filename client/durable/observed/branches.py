@@ -34,7 +34,7 @@ Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
 
-class Timer:
+class HandlerTimer:
     """A timer that a handler's task has set outside a checkpoint. It is the loop's callback.
 
     Attributes:
@@ -85,7 +85,9 @@ class Timer:
             self._context.durable.fire(self, action)
 
 
-TIMERS: WeakKeyDictionary[asyncio.Task[Any], WeakKeyDictionary[Timer, int]] = WeakKeyDictionary()
+TIMERS: WeakKeyDictionary[asyncio.Task[Any], WeakKeyDictionary[HandlerTimer, int]] = (
+    WeakKeyDictionary()
+)
 """The timers of each task, oldest first, with the value of `TICKS` when they were set."""
 
 
@@ -106,14 +108,14 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
     def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if (task := _task_to_record(loop, callback)) is None:
             return at(when, callback, *args, context=context)
-        timer = Timer(task, when, callback, args)
+        timer = HandlerTimer(task, when, callback, args)
         timer.handle = at(when, timer, context=context)
         return timer.handle
 
     def call_later(delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if (task := _task_to_record(loop, callback)) is None:
             return later(delay, callback, *args, context=context)
-        timer = Timer(task, loop.time() + delay, callback, args)
+        timer = HandlerTimer(task, loop.time() + delay, callback, args)
         timer.handle = later(delay, timer, context=context)
         return timer.handle
 
@@ -121,7 +123,7 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asyncio.Task[Any] | None:
-    if CURRENT.get(None) is None or type(callback) is Timer:  # one method may call the other
+    if CURRENT.get(None) is None or type(callback) is HandlerTimer:  # one method may call the other
         return None
     if INSIDE.get() or (getattr(callback, "__module__", "") or "").startswith(_NOT_DEADLINES):
         return None
@@ -188,7 +190,7 @@ def is_ordered(earlier: object, at: int, later: object) -> bool:
 # --- timers ----------------------------------------------------------------------------------
 
 
-def timers_around(task: Task) -> list[Timer]:
+def timers_around(task: Task) -> list[HandlerTimer]:
     """Return the live timers of a task, and those of its ancestors that enclose it."""
     if not TIMERS:
         return []
@@ -197,7 +199,7 @@ def timers_around(task: Task) -> list[Timer]:
     return [timer for timer in timers if timer.is_live and encloses(timer, task)]
 
 
-def encloses(timer: Timer, task: Task) -> bool:
+def encloses(timer: HandlerTimer, task: Task) -> bool:
     """Whether a timer is a task's own, or an ancestor's that is older or is waiting for it."""
     if timer.task is task or timer.task not in (line := list(lineage(task))):
         return timer.task is task

@@ -431,7 +431,7 @@ def _wait_blocking(awaitable: Awaitable[Any]) -> Any:
     return values[0]
 
 
-class Awaited(Coroutine[Any, Any, Any]):
+class CallCoroutine(Coroutine[Any, Any, Any]):
     """The coroutine of an async call. It runs the one that `start` returns.
 
     If it is deleted without a start, it was never awaited, and calls `dropped`.

@@ -61,7 +61,7 @@ class _Use:
     """The latest call of this name that ended without an outcome."""
 
 
-class Names:
+class UsedNames:
     """The names that one call of a handler has used."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ def tried_marker(name: str) -> str:
     return TRIED + digest_of(name)
 
 
-class Changes:
+class CodeChanges:
     """Compares one call of a handler with the checkpoints that it began with."""
 
     def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:

@@ -29,7 +29,7 @@ from timeball.client.durable.observed.branches import current_branch, lineage
 from timeball.client.durable.record.calls import DurableCall, check_stream_name
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.repeats import Repeats
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import Conflict, InvalidRequest, LeaseLost, TooLarge
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.messages import (
@@ -64,7 +64,7 @@ _TRIES = count()
 class StreamWriter:
     """The streams of one lease. Any thread may write."""
 
-    def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:
+    def __init__(self, writer: RunWriter, context: ExecutionContext, decision: Decision) -> None:
         self._writer = writer
         self._context = context
         self._decision = decision

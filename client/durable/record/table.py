@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from timeball.client.durable.record.calls import DurableCall, Fields
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.streams import StreamWriter
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
@@ -54,7 +54,7 @@ _MAX_UNSTORED = 256
 class CheckpointTable:
     """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
 
-    def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:
+    def __init__(self, writer: RunWriter, context: ExecutionContext, decision: Decision) -> None:
         delivered = context.delivery.durable
         self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
         self._generation = delivered.generation if delivered else 0

@@ -23,7 +23,7 @@ _sender = PerProcess(partial(ThreadPoolExecutor, 1, "timeball-stream"))
 """Its thread starts with the first item, and serves all later handlers of the process."""
 
 
-class Writer(NamedTuple):
+class RunWriter(NamedTuple):
     """Writes one checkpoint, from an event loop or blocking."""
 
     awaited: Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
@@ -58,7 +58,7 @@ class Writer(NamedTuple):
         return future
 
 
-def writer_of(target: ProxyTarget) -> Writer:
+def writer_of(target: ProxyTarget) -> RunWriter:
     """Return the writer for handlers in a worker's own process."""
 
     def start(item: CheckpointWrite) -> Future[CheckpointResult]:
@@ -78,7 +78,7 @@ def writer_of(target: ProxyTarget) -> Writer:
         return result
 
     blocking = partial(_write_through, target.perform)
-    return Writer(
+    return RunWriter(
         write,
         blocking,
         handover_of=target.handover_of,
@@ -88,12 +88,12 @@ def writer_of(target: ProxyTarget) -> Writer:
     )
 
 
-def writer_over(perform: Callable[[Request], Any]) -> Writer:
+def writer_over(perform: Callable[[Request], Any]) -> RunWriter:
     """Return the writer for a handler in a process, which uses the pipe to its worker."""
     write = partial(_write_through, perform)
     awaited = partial(asyncio.to_thread, write)
     background = partial(_sender.get().submit, write)
-    return Writer(
+    return RunWriter(
         awaited,
         write,
         handover_of=lambda token: perform(Request("handover", "", (token,))),

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 
 from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
@@ -44,7 +44,7 @@ class Idleness:
 
     def __init__(
         self,
-        writer: Writer,
+        writer: RunWriter,
         context: ExecutionContext,
         decision: Decision,
         is_busy: Callable[[], bool],

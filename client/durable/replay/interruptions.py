@@ -24,7 +24,7 @@ from typing import NamedTuple, NoReturn
 
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed import branches
-from timeball.client.durable.observed.branches import Task, Timer
+from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.observed.introspection import is_in_finally
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
 from timeball.client.durable.record.raised import how_to_run_again
@@ -75,10 +75,10 @@ class Interruptions:
         """The async calls that have no outcome yet, by name."""
         self.on_expiry: Callable[[str, bool], None] = lambda *_: None
         """Gets the name of the fact that a timer has fired, and whether that is new."""
-        self.declared: dict[Timer, None] = {}
+        self.declared: dict[HandlerTimer, None] = {}
         """The timers of the open blocks of `run.timeout`."""
         self._alarms: list[asyncio.TimerHandle] = []
-        self._watched: dict[Timer, asyncio.TimerHandle] = {}
+        self._watched: dict[HandlerTimer, asyncio.TimerHandle] = {}
         """The next check of each timer of a library that is over, and for which a call is held."""
         self.rewind()
 
@@ -103,7 +103,7 @@ class Interruptions:
         self.unreached = set(self.cancelled)
         """The calls that an earlier run has cancelled, and this one has not made yet."""
         self._overtaken = Counter(name for names in self._expired.values() for name in names)
-        self._to_fire: dict[Timer, str] = {}
+        self._to_fire: dict[HandlerTimer, str] = {}
         """The timers of `_expired` that have been set again, with the call that names each."""
         self._named: Counter[str] = Counter()
         self._new_cancellations: list[_Cancellation] = []
@@ -130,7 +130,7 @@ class Interruptions:
             self.cancelled[call.name] = ""
             self._new_cancellations.append(_Cancellation(call, task, next(TICKS)))
 
-    def fire(self, timer: Timer, action: Callable[[], object]) -> None:
+    def fire(self, timer: HandlerTimer, action: Callable[[], object]) -> None:
         """Run the callback of a timer, and record what it interrupts."""
         enclosed = [x for x, task in self.unfinished.items() if branches.encloses(timer, task)]
         if enclosed and not timer.name:
@@ -185,7 +185,7 @@ class Interruptions:
             names = unmade[start : start + _NAMES_PER_VALUE]
             self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
 
-    def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
+    def queue_deadlines(self, timers: Iterable[HandlerTimer]) -> list[str]:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
         names = []
         for timer in timers:
@@ -202,7 +202,7 @@ class Interruptions:
 
     # --- replaying ---------------------------------------------------------------------------
 
-    def timers_around(self, name: str, task: Task, winner: str = "") -> list[Timer]:
+    def timers_around(self, name: str, task: Task, winner: str = "") -> list[HandlerTimer]:
         """Return the live timers that enclose a call. Those that have no name get one.
 
         Release 0.13 named them after the `winner` of a replayed `first`, which its facts keep.
@@ -217,7 +217,7 @@ class Interruptions:
                 self._name(timer, name)
         return timers
 
-    def _is_misnamed(self, timer: Timer, call: str, timers: Iterable[Timer]) -> bool:
+    def _is_misnamed(self, timer: HandlerTimer, call: str, timers: Iterable[HandlerTimer]) -> bool:
         """Whether its deadline is stored under this call, which an earlier run has made first.
 
         A replay skips enqueues and messages, so the branches of a block may overtake each other.
@@ -229,11 +229,11 @@ class Interruptions:
         inner = sum(not x.name and self._next_name(x, call)[0] == key for x in timers)
         return DEADLINE + digest_of(f"{key}/{self._named[key] + inner + 1}") in self.unfound
 
-    def _next_name(self, timer: Timer, call: str) -> tuple[str, str]:
+    def _next_name(self, timer: HandlerTimer, call: str) -> tuple[str, str]:
         key = f"{call}/{getattr(timer.callback, '__name__', '')}"
         return key, digest_of(f"{key}/{self._named[key] + 1}")
 
-    def _name(self, timer: Timer, call: str) -> None:
+    def _name(self, timer: HandlerTimer, call: str) -> None:
         key, timer.name = self._next_name(timer, call)
         self._named[key] += 1
         self.unfound.discard(DEADLINE + timer.name)
@@ -247,7 +247,7 @@ class Interruptions:
             alarm = timer.task.get_loop().call_later(max(left_s, least_s), timer.expire)
             self._alarms.append(alarm)
 
-    def warn_if_started_over(self, name: str, timers: Iterable[Timer]) -> None:
+    def warn_if_started_over(self, name: str, timers: Iterable[HandlerTimer]) -> None:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
         delivered = self._delivered.get(name)
         for timer in timers:
@@ -285,7 +285,7 @@ class Interruptions:
         has_end = (stored := self._table.stored.get(name)) is not None and stored.end_ms > 0
         return has_end and not is_interrupted and self.ended_before(name, timer)
 
-    def is_held(self, calls: Sequence[DurableCall], timers: Iterable[Timer]) -> bool:
+    def is_held(self, calls: Sequence[DurableCall], timers: Iterable[HandlerTimer]) -> bool:
         """Whether a call, or the calls of one `first`, must wait for an interruption."""
         if (self.cancelled or self._overtaken) and any(
             call.name in self.cancelled or self._overtaken[call.name] > 0 for call in calls
@@ -294,7 +294,7 @@ class Interruptions:
         over = [x.name for x in timers if self._is_over(x) or self.ended_after(calls, x.name)]
         return any(not any(self.ended_before(call.name, each) for call in calls) for each in over)
 
-    def _is_over(self, timer: Timer) -> bool:
+    def _is_over(self, timer: HandlerTimer) -> bool:
         deadline = self._table.stored.get(DEADLINE + timer.name)
         has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
         return timer.is_live and (has_passed or timer.name in self._expired)
@@ -314,17 +314,17 @@ class Interruptions:
             return 0 < stored.end_ms <= deadline.end_ms  # 0: it is pending, and has no timeout
         return stored is not None and stored.status != "pending"
 
-    def next_to_fire(self, timers: Collection[Timer]) -> Timer | None:
+    def next_to_fire(self, timers: Collection[HandlerTimer]) -> HandlerTimer | None:
         """Return the one of these timers that is over and was the first to be, if any."""
         return min(filter(self._is_over, timers), key=self.end_of, default=None)
 
-    def end_of(self, timer: Timer) -> tuple[int, int]:
+    def end_of(self, timer: HandlerTimer) -> tuple[int, int]:
         """Return when a timer that is over has ended, and its place among those that have fired."""
         facts = [self._table.stored.get(prefix + timer.name) for prefix in (DEADLINE, EXPIRED)]
         end_ms = min(fact.end_ms for fact in facts if fact is not None)
         return end_ms, [*self._expired, timer.name].index(timer.name)
 
-    def time_left_s(self, timer: Timer) -> float:
+    def time_left_s(self, timer: HandlerTimer) -> float:
         """Return an upper limit of the time until a timer fires by itself or by its alarm."""
         left_s = timer.when - timer.task.get_loop().time()
         deadline = self._table.stored.get(DEADLINE + timer.name)
@@ -334,9 +334,9 @@ class Interruptions:
         self,
         names: Sequence[str],
         task: Task,
-        patience_s: float,
+        max_wait_s: float,
         give_up: Callable[[str], None],
-        expire: Callable[[Timer], None],
+        expire: Callable[[HandlerTimer], None],
     ) -> asyncio.TimerHandle:
         """Fire the timer that these calls wait for, or give up if it is not set again in time.
 
@@ -345,7 +345,7 @@ class Interruptions:
         for timer in filter(self._is_over, self.timers_around(names[0], task)):
             if timer not in self.declared and timer not in self._watched:
                 self._expire_later(timer, expire, self._clock() + self._spare_time_s())
-        delay_s = _LOST_S if any(name in self.cancelled for name in names) else patience_s
+        delay_s = _LOST_S if any(name in self.cancelled for name in names) else max_wait_s
         return task.get_loop().call_later(delay_s, self._give_up_if_lost, names, task, give_up)
 
     def _spare_time_s(self) -> float:
@@ -359,8 +359,10 @@ class Interruptions:
         left_ms = min((each.remaining_ms or 0 for each in open_limits), default=math.inf)
         return min(_LOST_S, (left_ms / 1_000 - (self._clock() - self._began_s)) / 2)
 
-    def _expire_later(self, timer: Timer, expire: Callable[[Timer], None], at_s: float) -> None:
-        """Its block may work until `at_s`, unless a later outcome is waiting for its turn."""
+    def _expire_later(
+        self, timer: HandlerTimer, expire: Callable[[HandlerTimer], None], at_s: float
+    ) -> None:
+        """Its block may work until `at_s`, unless a later outcome is waiting for its release."""
 
         def check() -> None:
             if not timer.is_live:
@@ -374,7 +376,7 @@ class Interruptions:
 
         self._watched[timer] = timer.task.get_loop().call_later(_CHECK_S, check)
 
-    def _has_replayed_for(self, timer: Timer) -> bool:
+    def _has_replayed_for(self, timer: HandlerTimer) -> bool:
         """Whether all that an earlier run had done before this limit was over is done again."""
         inside = (x for x, task in self.unfinished.items() if branches.encloses(timer, task))
         if any(self.is_in_time(name, timer.name) for name in inside):
@@ -433,7 +435,7 @@ class Interruptions:
         )
 
 
-class Cleanup:
+class CleanupPoint:
     """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
 
     That is the first call that the cancellation has interrupted, or that has not been made before.
@@ -545,7 +547,7 @@ def calls_behind(stored: Checkpoint) -> list[str]:
     return [name] if name[0] != "$" or (name.startswith(DEADLINE) and ":" in name) else []
 
 
-def expiry_of(timer: Timer) -> str:
+def expiry_of(timer: HandlerTimer) -> str:
     """Return the name of the fact that a timer has fired."""
     return EXPIRED + timer.name
 

@@ -1,7 +1,7 @@
 """Hands the outcomes of concurrent calls to the task one at a time, in an order that replays keep.
 
-An outcome waits for its *turn*. A turn comes when the task has finished reacting to the previous
-one, so a race has one winner, and a branch gets as far as it had before another cancels it.
+An outcome is *released* to the task when that has finished reacting to the previous one. So a race
+has one winner, and a branch gets as far as it had before another cancels it. The order is:
 
     1. outcomes that precede the record (see `order`), by the cluster's time and in groups
     2. recorded outcomes, in their order
@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from timeball.client.durable.observed import branches
-from timeball.client.durable.observed.branches import Task, Timer
+from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.order import RecordedOrder
@@ -31,13 +31,14 @@ from timeball.client.handlers.context import ExecutionContext, post
 _QUIET_CHECKS = 4
 """Loop iterations without a step of the handler: done callbacks may still be queued."""
 _MAX_CHECKS = 64
-"""Loop iterations after which a turn no longer waits for a branch that is always runnable."""
+"""Loop iterations after which a release no longer waits for a branch that is always runnable."""
 _SAME_TIME_MS = 250
-"""Outcomes that precede the record and are this close take their turn together."""
-PATIENCE_S = 5.0
+"""Outcomes that precede the record and are this close are released together."""
+MAX_REPLAY_WAIT_S = 5.0
+"""The longest wait for a recorded call that a replay has not made."""
 
 
-class Turn(NamedTuple):
+class WaitingOutcome(NamedTuple):
     """An outcome that waits. Its call goes on when `woken` is done and it no longer waits."""
 
     name: str
@@ -46,11 +47,11 @@ class Turn(NamedTuple):
     end_ms: float
 
 
-class Turns:
-    """The turns of one lease. Only async calls take any.
+class Sequencer:
+    """Orders the outcomes of one lease. Only async calls wait here.
 
-    `is_timer_due` says whether a stored time limit has to expire before the next turn.
-    `on_stop` is called when no further turn can be given for now.
+    `is_timer_due` says whether a stored time limit has to expire before the next release.
+    `on_stop` is called when no further outcome can be released for now.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class Turns:
         self._interruptions = interruptions
         self._is_timer_due = is_timer_due
         self._on_stop = on_stop
-        self.waiting: dict[str, Turn] = {}
+        self.waiting: dict[str, WaitingOutcome] = {}
         self._unsorted: dict[str, None] = {}
         """The waiting outcomes that are not in `_ahead`."""
         self._task: Task | None = None
@@ -80,18 +81,18 @@ class Turns:
         """Begin a call of the handler."""
         self.order = RecordedOrder(self._table, self._context.token)
         self._ahead = OrderedDict.fromkeys(self.order.sequence)
-        """The outcomes that have a place and have not had their turn."""
+        """The outcomes that have a place and are not released yet."""
         self._placed = set(self._ahead)
         self.newly_placed: set[str] = set()
         """The outcomes that had no place, so that no call of an earlier run has followed them."""
         self._previous = ""
         self._replayed_ms = 0.0
-        """The time up to which the outcomes that precede the record have had their turn."""
-        self._is_patient = True
+        """The time up to which the outcomes that precede the record are released."""
+        self._waits_for_record = True
 
     @property
     def is_moving(self) -> bool:
-        """Whether it is about to look for the next turn."""
+        """Whether it is about to look for the next outcome to release."""
         return self._step is not None
 
     # --- called for the task's calls ---------------------------------------------------------
@@ -102,7 +103,7 @@ class Turns:
             self.order.begin(self._interruptions.unfinished)
 
     def passes(self, name: str, task: Task | None, is_new: bool) -> bool:
-        """Give an outcome its turn at once if nothing can race with it. None is a thread."""
+        """Release an outcome at once if nothing can race with it. None is a thread."""
         if task is None or (self.waiting and self._loop() is not task.get_loop()):
             if name in self._ahead:
                 del self._ahead[name]
@@ -125,9 +126,9 @@ class Turns:
         return True
 
     def wait(self, name: str, task: Task) -> asyncio.Future[None]:
-        """Let an outcome wait for its turn."""
+        """Let an outcome wait for its release."""
         woken: asyncio.Future[None] = task.get_loop().create_future()
-        self.waiting[name], self._task = Turn(name, task, woken, self._end_ms(name)), task
+        self.waiting[name], self._task = WaitingOutcome(name, task, woken, self._end_ms(name)), task
         if name not in self._ahead:
             self._unsorted[name] = None
         if self._step is None:
@@ -144,7 +145,7 @@ class Turns:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Give no turn in this block, after which an outcome that may be earlier will wait."""
+        """Release nothing in this block, after which an outcome that may be earlier will wait."""
         self._pauses += 1
         try:
             yield
@@ -155,7 +156,7 @@ class Turns:
     # --- time limits -------------------------------------------------------------------------
 
     def note_expiry(self, fact: str, is_new: bool) -> None:
-        """Record that a time limit has expired. The next turn waits for the task's reaction."""
+        """Record that a time limit has expired. The next release waits for the task's reaction."""
         if is_new and self.order.has_begun:
             self.order.add(fact, self._previous)
         if self._ahead.pop(fact, False) is None or (is_new and self.order.has_begun):
@@ -163,14 +164,14 @@ class Turns:
         self.resume()
 
     def has_place(self, fact: str) -> bool:
-        """Whether an expiry is in the record, and has not had its turn."""
+        """Whether an expiry is in the record, and has not been repeated yet."""
         return fact in self._ahead
 
     def is_next(self, fact: str) -> bool:
-        """Whether all that precedes a recorded expiry has had its turn, or is given up."""
+        """Whether all that precedes a recorded expiry is released, or is given up."""
         if any(map(self._precedes_record, self._unsorted)):
             return False
-        if self._is_patient:
+        if self._waits_for_record:
             return fact == self._head()
         return fact == next((x for x in self._ahead if x == fact or x in self.waiting), "")
 
@@ -187,27 +188,27 @@ class Turns:
         """Whether the call of the next recorded outcome has not been made."""
         return (name := self._head()) != "" and name not in self._interruptions.unfinished
 
-    def patience_s(self, timers: Iterable[Timer]) -> float:
+    def max_wait_s(self, timers: Iterable[HandlerTimer]) -> float:
         """Return how long to wait for the record: well short of the first of these limits."""
         timeout_s = self._context.delivery.timeout_ms / 1_000 or math.inf
         limit_s = min(map(self._interruptions.time_left_s, timers), default=math.inf)
-        return min(PATIENCE_S, timeout_s / 4, limit_s / 2)
+        return min(MAX_REPLAY_WAIT_S, timeout_s / 4, limit_s / 2)
 
-    def limit_patience(self, loop: asyncio.AbstractEventLoop, timers: Iterable[Timer]) -> None:
-        """Stop waiting for the record after `patience_s`."""
-        at_s = loop.time() + self.patience_s(timers)
-        if self._is_patient and (self._alarm is None or at_s < self._alarm.when()):
+    def set_alarm(self, loop: asyncio.AbstractEventLoop, timers: Iterable[HandlerTimer]) -> None:
+        """Stop waiting for the record after `max_wait_s`."""
+        at_s = loop.time() + self.max_wait_s(timers)
+        if self._waits_for_record and (self._alarm is None or at_s < self._alarm.when()):
             self.stop_alarm()
-            self._alarm = loop.call_at(at_s, self._lose_patience, loop)
+            self._alarm = loop.call_at(at_s, self._stop_waiting, loop)
 
     def stop_alarm(self) -> None:
-        """Undo `limit_patience`."""
+        """Undo `set_alarm`."""
         if self._alarm is not None:
             self._alarm.cancel()
             self._alarm = None
 
-    def _lose_patience(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._alarm, self._is_patient = None, False
+    def _stop_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._alarm, self._waits_for_record = None, False
         self.resume()
         self._on_stop(loop)
 
@@ -223,10 +224,10 @@ class Turns:
             )
         self._advance()
 
-    # --- giving turns ------------------------------------------------------------------------
+    # --- releasing ---------------------------------------------------------------------------
 
     def resume(self) -> None:
-        """Look for the next turn, once the task is quiet."""
+        """Look for the next outcome to release, once the task is quiet."""
         if self._step is not None:
             self._step.cancel()
         self._step = self._loop().call_soon(self._check, None, 0, 0) if self.waiting else None
@@ -243,45 +244,45 @@ class Turns:
             self._step = loop.call_soon(self._check, activity, quiet, checks + 1)
             return
         self._step = None
-        if turns := [] if self._pauses else self._choose():
+        if outcomes := [] if self._pauses else self._choose():
             self.stop_alarm()
-            for turn in turns:
-                self._unsorted.pop(turn.name, None)
-                del self.waiting[turn.name]
-                if not turn.woken.done():
-                    turn.woken.set_result(None)
+            for outcome in outcomes:
+                self._unsorted.pop(outcome.name, None)
+                del self.waiting[outcome.name]
+                if not outcome.woken.done():
+                    outcome.woken.set_result(None)
             self.resume()
         else:
             self._on_stop(loop)
 
-    def _choose(self) -> list[Turn]:
-        """Return the turns to give now, and count them as given."""
-        if self._is_patient and self._is_timer_due():
+    def _choose(self) -> list[WaitingOutcome]:
+        """Return the outcomes to release now, and count them as released."""
+        if self._waits_for_record and self._is_timer_due():
             return []
         unsorted = sorted((self.waiting[x] for x in self._unsorted), key=lambda each: each.end_ms)
         if earlier := [x for x in unsorted if self._precedes_record(x.name)]:
-            # A wide fan-out takes its turns in groups, so that a replay stays linear.
+            # A wide fan-out is released in groups, so that a replay stays linear.
             self._replayed_ms = earlier[len(earlier) // 8].end_ms + _SAME_TIME_MS
             return [each for each in earlier if each.end_ms <= self._replayed_ms]
         if skipped := [each for each in unsorted if each.name in self._placed]:
             return skipped[:1]
-        while not self._is_patient and (name := self._head()) and name not in self.waiting:
+        while not self._waits_for_record and (name := self._head()) and name not in self.waiting:
             self._skip(name)
         if not self._head():
             self._place(unsorted)
-        turn = self.waiting.get(self._head())
-        if turn is None:
+        outcome = self.waiting.get(self._head())
+        if outcome is None:
             return []
         self._advance()
-        return [turn]
+        return [outcome]
 
-    def _place(self, turns: list[Turn]) -> None:
+    def _place(self, outcomes: list[WaitingOutcome]) -> None:
         """One fact then covers all that are waiting, however many effects follow from them."""
         after = self._previous
-        for turn in turns:
-            self.order.add(turn.name, after)
-            self._ahead[after := turn.name] = None
-            self.newly_placed.add(turn.name)
+        for outcome in outcomes:
+            self.order.add(outcome.name, after)
+            self._ahead[after := outcome.name] = None
+            self.newly_placed.add(outcome.name)
         self._placed.update(self._ahead)
         self._unsorted.clear()
 
@@ -289,7 +290,7 @@ class Turns:
         return not self.order.has_begun or name in self.order.earlier
 
     def _head(self) -> str:
-        """Return the next outcome that has a place. A call that was cancelled gets no turn."""
+        """Return the next outcome that has a place. A call that was cancelled is passed over."""
         while (name := next(iter(self._ahead), "")) in self._interruptions.cancelled:
             self._advance()
         return name

@@ -5,7 +5,7 @@
     $ended-…      the block has finished in time, so a replay of it has no limit
 
 A call is *late* if the deadline has passed and the call had not ended by then. An async block is
-cancelled through a `Timer`, like a limit of asyncio (see `interruptions`). Nothing can interrupt a
+cancelled through a timer, like a limit of asyncio (see `interruptions`). Nothing can interrupt a
 thread, so there a late call raises `Expired`, which unwinds to the block. A cancellation misses the
 tasks that the block does not await, as with `as_completed`, so their waits are cancelled here.
 """
@@ -29,12 +29,12 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
 from timeball.client.durable.errors import BlockTimeout, CheckpointError
 from timeball.client.durable.observed import branches
-from timeball.client.durable.observed.branches import Task, Timer, current_branch
+from timeball.client.durable.observed.branches import HandlerTimer, Task, current_branch
 from timeball.client.durable.record.calls import DeadlineCall, DurableCall
 from timeball.client.durable.record.decision import Decision
-from timeball.client.durable.record.names import Names
+from timeball.client.durable.record.names import UsedNames
 from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.interruptions import (
     DEADLINE,
     EXPIRED,
@@ -43,7 +43,7 @@ from timeball.client.durable.replay.interruptions import (
     expiry_of,
     is_interrupted,
 )
-from timeball.client.durable.replay.sequencer import PATIENCE_S
+from timeball.client.durable.replay.sequencer import MAX_REPLAY_WAIT_S
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
@@ -75,7 +75,7 @@ class TimeLimits:
 
     def __init__(
         self,
-        writer: Writer,
+        writer: RunWriter,
         context: ExecutionContext,
         table: CheckpointTable,
         decision: Decision,
@@ -89,7 +89,7 @@ class TimeLimits:
         self.made = interruptions.made
         self._may_block_loop = writer.may_block_loop
         self._create = create
-        self._names = Names()
+        self._names = UsedNames()
         """A limit may share its name with a call."""
         self._surplus = count(1)
 
@@ -117,7 +117,7 @@ class TimeLimits:
         elif stored.remaining_ms:  # that was at the delivery, which may be long ago
             self.decision.raise_if_stopped(blocking)
             # Another branch must not cancel the block before it has replayed its calls.
-            with nullcontext() if blocking else self.waits.turns.paused():
+            with nullcontext() if blocking else self.waits.sequencer.paused():
                 await self.waits.poll(call, blocking)
         return key
 
@@ -192,7 +192,7 @@ class TimeLimit:
         self._to_replay: list[str] | None = None
         self.waiting: WeakKeyDictionary[Task, str] = WeakKeyDictionary()
         """The latest wait of each task in the block."""
-        self._timer: Timer | None = None
+        self._timer: HandlerTimer | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._cancelling: int | None = None
         """How many cancellations its task had before the one that the timer has added."""
@@ -350,13 +350,13 @@ class TimeLimit:
         assert task is not None
         left_s = self._ends_s - self.owner.clock()
         latest_s = loop.time() + max(left_s, _CATCH_UP_S)
-        self._timer = timer = Timer(task, latest_s, self._cancel, (task,))
+        self._timer = timer = HandlerTimer(task, latest_s, self._cancel, (task,))
         timer.name, timer.handle = self._key, asyncio.Handle(timer, (), loop)  # `_check` fires it
         self._interruptions.declared[timer] = None
         is_over = self.update(())
         self._alarm = loop.call_later(_CHECK_S if is_over else left_s, self._check, timer)
 
-    def _check(self, timer: Timer) -> None:
+    def _check(self, timer: HandlerTimer) -> None:
         """Fire once the block has replayed what it had done, so that it sees the same state."""
         loop = timer.task.get_loop()
         if not timer.is_live or self.owner.decision.is_made:
@@ -376,11 +376,11 @@ class TimeLimit:
             delay_s = _CHECK_S
         self._alarm = loop.call_later(delay_s, self._check, timer)
 
-    def _has_caught_up(self, timer: Timer) -> bool:
-        interruptions, turns = self._interruptions, self.owner.waits.turns
+    def _has_caught_up(self, timer: HandlerTimer) -> bool:
+        interruptions, sequencer = self._interruptions, self.owner.waits.sequencer
         is_behind = self._is_behind(timer) and not self._has_had_time()
-        if turns.has_place(expiry_of(timer)):
-            return not is_behind and turns.is_next(expiry_of(timer))
+        if sequencer.has_place(expiry_of(timer)):
+            return not is_behind and sequencer.is_next(expiry_of(timer))
         inside = {x: t for x, t in interruptions.unfinished.items() if branches.encloses(timer, t)}
         if is_behind or any(interruptions.is_in_time(name, self._key) for name in inside):
             return False
@@ -388,27 +388,27 @@ class TimeLimit:
         nested = {each for task in tasks for each in branches.timers_around(task)}
         return interruptions.next_to_fire(nested) is timer
 
-    def _is_behind(self, timer: Timer) -> bool:
+    def _is_behind(self, timer: HandlerTimer) -> bool:
         """A call that is left may be another branch's, or one that a deploy has removed."""
         return self._unmade() and not self._is_only_in_calls(timer)
 
     def _has_had_time(self) -> bool:
-        """Whether to give up on the calls that are left, as `turns` does for concurrent calls.
+        """Whether to give up on the calls that are left, as `sequencer` does for concurrent calls.
 
-        They get as long as they took in the earlier run, and `PATIENCE_S` more. A message is lost
+        They get as long as in the earlier run, and `MAX_REPLAY_WAIT_S` more. A message is lost
         if its receive is not made, so that gets all of `_CATCH_UP_S`.
         """
-        turns, entered_ms = self.owner.waits.turns, self._stored[self.call.name].created_ms
-        if turns.waiting or not (turns.order.has_begun and entered_ms):
+        sequencer, entered_ms = self.owner.waits.sequencer, self._stored[self.call.name].created_ms
+        if sequencer.waiting or not (sequencer.order.has_begun and entered_ms):
             return False
         left = [self._stored.get(x) for x in self._to_replay or () if x not in self.owner.made]
         made_ms = (math.inf if not x or x.message_id else x.created_ms or x.end_ms for x in left)
         took_s = (max(made_ms) - entered_ms) / 1_000
-        return self.owner.clock() - self._began_s >= took_s + PATIENCE_S
+        return self.owner.clock() - self._began_s >= took_s + MAX_REPLAY_WAIT_S
 
-    def _is_only_in_calls(self, timer: Timer) -> bool:
+    def _is_only_in_calls(self, timer: HandlerTimer) -> bool:
         """Whether the block can make no further call before one of its calls gets an outcome."""
-        if self.owner.waits.turns.waiting:
+        if self.owner.waits.sequencer.waiting:
             return False
         tasks = [x for x in branches.family_of([timer.task]) if branches.encloses(timer, x)]
         return not branches.is_working(tasks, (), set(self._interruptions.unfinished.values()))

@@ -5,7 +5,7 @@ branch can make progress: the handler's task is then cancelled, and its threads 
 Until then the calls poll, and the run may become idle; see `idleness`.
 A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
 interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
-An outcome also parks until it has its turn; see `turns`.
+An outcome also parks until it is released; see `sequencer`.
 
 In a stopping worker, a paused execution or a queue that is short of room, a checkpoint waits
 likewise instead of starting (a *handover*). The run then suspends as soon as no call is in flight,
@@ -27,16 +27,16 @@ from typing import Any, NamedTuple, NoReturn
 from msgspec.structs import replace
 
 from timeball.client.durable.observed import branches, introspection
-from timeball.client.durable.observed.branches import Timer
+from timeball.client.durable.observed.branches import HandlerTimer
 from timeball.client.durable.observed.threads import Blocked, Threads
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.record.writers import Writer
+from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.idleness import Idleness
-from timeball.client.durable.replay.interruptions import WHY, Cleanup, Interruptions, expiry_of
+from timeball.client.durable.replay.interruptions import WHY, CleanupPoint, Interruptions, expiry_of
 from timeball.client.durable.replay.scopes import Scopes, passive_around
-from timeball.client.durable.replay.sequencer import Turns
+from timeball.client.durable.replay.sequencer import Sequencer
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Scope, Suspended
 from timeball.client.handlers.exits import is_observed
@@ -76,7 +76,7 @@ class Waits:
 
     def __init__(
         self,
-        writer: Writer,
+        writer: RunWriter,
         context: ExecutionContext,
         decision: Decision,
         table: CheckpointTable,
@@ -87,7 +87,9 @@ class Waits:
         self.on_suspending: Callable[[], None] = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
         self.scopes = Scopes()
-        self.turns = Turns(context, table, interruptions, self._is_timer_due, self._watch_soon)
+        self.sequencer = Sequencer(
+            context, table, interruptions, self._is_timer_due, self._watch_soon
+        )
         self._interruptions = interruptions
         self._writer = writer
         self._context = context
@@ -102,7 +104,7 @@ class Waits:
         self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
         self._parked: dict[asyncio.Future[None], _Parked] = {}
         self._held = self._quiet = 0
-        self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
+        self._to_cancel: dict[asyncio.Task[Any], CleanupPoint] = {}
         """The branches that have come to where their job was cancelled."""
         self._staying = 0
         """Parked sleeps that keep the run from suspending."""
@@ -162,7 +164,7 @@ class Waits:
     async def store_facts(self, name: str, blocking: bool) -> None:
         """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
         await self._go_on(name, blocking)
-        self.turns.order.queue_facts()
+        self.sequencer.order.queue_facts()
         if self._table.collect_facts():
             if not await self._table.store_facts(blocking):
                 await self.leave(name, blocking)
@@ -204,8 +206,8 @@ class Waits:
         interruptions, names = self._interruptions, [call.name for call in calls]
         self._branches.add(task)
         self._held += 1
-        patience_s = self.turns.patience_s(interruptions.timers_around(names[0], task))
-        alarm = interruptions.watch_held(names, task, patience_s, self._give_up, self.expire)
+        max_wait_s = self.sequencer.max_wait_s(interruptions.timers_around(names[0], task))
+        alarm = interruptions.watch_held(names, task, max_wait_s, self._give_up, self.expire)
         try:
             while interruptions.is_held(calls, interruptions.timers_around(names[0], task)):
                 await self._park(names, _MAX_POLL_MS, is_held=True)
@@ -214,7 +216,7 @@ class Waits:
             self._held -= 1
 
     async def until_cancelled(
-        self, name: str, task: asyncio.Task[Any], cleanup: Cleanup
+        self, name: str, task: asyncio.Task[Any], cleanup: CleanupPoint
     ) -> NoReturn:
         """Wait until all branches have replayed what they can; the handler is then cancelled."""
         self._branches.add(task)
@@ -232,21 +234,21 @@ class Waits:
             task.cancel(WHY)
         cleanup.begin()
 
-    async def take_turn(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
+    async def until_released(self, name: str, task: asyncio.Task[Any] | None, is_new: bool) -> None:
         """Wait until the task may see the outcome of a call."""
-        turns = self.turns
+        sequencer = self.sequencer
         if task is None:
             self._threads.note_caller()
-        if turns.passes(name, task, is_new):
+        if sequencer.passes(name, task, is_new):
             return
         assert task is not None
         self._branches.add(task)
         try:
-            await self._park([name], math.inf, turns.wait(name, task), is_held=True)
-            while name in turns.waiting:
-                await self._park([name], math.inf, turns.wait(name, task), is_held=True)
+            await self._park([name], math.inf, sequencer.wait(name, task), is_held=True)
+            while name in sequencer.waiting:
+                await self._park([name], math.inf, sequencer.wait(name, task), is_held=True)
         finally:
-            turns.withdraw(name)
+            sequencer.withdraw(name)
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `CheckpointTable.write` does."""
@@ -413,10 +415,10 @@ class Waits:
         if decision.has_ended or decision.is_made or self._context.is_interrupted:
             return
         is_busy = self._in_flight or (self._staying and not self._leaving)
-        if self.turns.is_moving or not (self._parked or self._threads.blocked):
+        if self.sequencer.is_moving or not (self._parked or self._threads.blocked):
             return
-        if self.turns.waiting:
-            self.turns.limit_patience(loop, self._timers())
+        if self.sequencer.waiting:
+            self.sequencer.set_alarm(loop, self._timers())
         if is_busy and not self._held:
             return
         self._branches = {task for task in self._branches if not task.done()}
@@ -451,11 +453,11 @@ class Waits:
         if (timer := self._due_timer(timers)) is not None:
             is_ready = is_resting or not self._is_working_within(timer)
             return partial(self.expire, timer) if is_ready else None
-        turns, expiries = self.turns, list(map(expiry_of, timers))
-        if turns.waiting or any(map(turns.has_place, expiries)):
-            turns.limit_patience(asyncio.get_running_loop(), self._timers())
-            may_give_up = is_resting and turns.can_give_up()
-            return partial(turns.give_up, expiries) if may_give_up else None
+        sequencer, expiries = self.sequencer, list(map(expiry_of, timers))
+        if sequencer.waiting or any(map(sequencer.has_place, expiries)):
+            sequencer.set_alarm(asyncio.get_running_loop(), self._timers())
+            may_give_up = is_resting and sequencer.can_give_up()
+            return partial(sequencer.give_up, expiries) if may_give_up else None
         if (cleanup := next(iter(self._to_cancel.values()), None)) and not self._leaving:
             is_ready = is_resting or (cleanup.is_overdue and not self._is_busy())
             return partial(self._cancel, roots) if is_ready else None
@@ -472,13 +474,15 @@ class Waits:
         may_stay = self._writer.can_watch and not (self._leaving or self._idleness.is_evicted)
         return may_stay and self._table.waits_for_different_keys(self._parked_names())
 
-    def _due_timer(self, timers: list[Timer]) -> Timer | None:
-        """Return the stored time limit that must expire before any further turn."""
-        turns, interruptions = self.turns, self._interruptions
-        placed = [timer for timer in timers if turns.has_place(expiry_of(timer))]
-        if (timer := next((x for x in placed if turns.is_next(expiry_of(x))), None)) is not None:
+    def _due_timer(self, timers: list[HandlerTimer]) -> HandlerTimer | None:
+        """Return the stored time limit that must expire before any further outcome."""
+        sequencer, interruptions = self.sequencer, self._interruptions
+        placed = [timer for timer in timers if sequencer.has_place(expiry_of(timer))]
+        if (
+            timer := next((x for x in placed if sequencer.is_next(expiry_of(x))), None)
+        ) is not None:
             return timer
-        waiting = turns.waiting.values()
+        waiting = sequencer.waiting.values()
         others = [timer for timer in timers if timer not in placed]
         free = [x for x in others if not any(branches.encloses(x, each.task) for each in waiting)]
         if (timer := interruptions.next_to_fire(free)) is None:
@@ -489,7 +493,7 @@ class Waits:
     def _is_timer_due(self) -> bool:
         return self._held > 0 and self._due_timer(self._timers()) is not None
 
-    def expire(self, timer: Timer) -> None:
+    def expire(self, timer: HandlerTimer) -> None:
         """Fire a timer that is over, and release the calls that were held for it."""
         timer.expire()
         self._wake_held()
@@ -516,11 +520,11 @@ class Waits:
         others = sum(self.scopes.branch_of(scope) not in passive for scope in in_threads)
         return branches.is_working(tasks, self._parked, passive, others)
 
-    def _is_working_within(self, timer: Timer) -> bool:
+    def _is_working_within(self, timer: HandlerTimer) -> bool:
         enclosed = {task for task in self._branches if branches.encloses(timer, task)}
         return branches.is_working(enclosed | {timer.task}, self._parked)
 
-    def _timers(self) -> list[Timer]:
+    def _timers(self) -> list[HandlerTimer]:
         """Return the timers around the parked calls, and all that are declared."""
         parked = sorted(self._parked.values(), key=lambda each: min(each.names))
         around = self._interruptions.timers_around
@@ -532,13 +536,13 @@ class Waits:
 
     def _wake_held(self) -> None:
         for future, parked in self._parked.items():
-            if parked.is_held and parked.names[0] not in self.turns.waiting:
+            if parked.is_held and parked.names[0] not in self.sequencer.waiting:
                 _resolve(future)
 
-    def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
+    def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[HandlerTimer]) -> None:
         deadlines = self._interruptions.queue_deadlines(timers)
         self.before_suspending()
-        order = self.turns.order
+        order = self.sequencer.order
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:
             order.queue_facts()
         if self._table.collect_facts() and not self._table.is_refused:

@@ -46,7 +46,7 @@ class WorkerStartError(Exception):
 
 
 @dataclass
-class Application:
+class Discovered:
     """The tasks and hooks that were found, and the names of the modules that were searched."""
 
     tasks: list[Task[..., Any]] = field(default_factory=list)
@@ -92,7 +92,7 @@ class Application:
 
 def discover(
     sources: Sequence[Source], *, allow_empty: bool = False, queues: Sequence[str] = ()
-) -> Application:
+) -> Discovered:
     """Collect tasks, given as such or as the names of their modules. Raises `WorkerStartError`.
 
     A module contributes the tasks and hooks among its attributes, and those of its submodules
@@ -100,7 +100,7 @@ def discover(
     served in `queues` if their backend allows any queue. An app, also among those attributes,
     contributes its tasks, and the hooks in its modules.
     """
-    found = Application()
+    found = Discovered()
     alias = None
     for source in sources:
         if isinstance(source, Task):
@@ -155,7 +155,7 @@ def _import_app(reference: str) -> App:
     return app
 
 
-def _add_apps(found: Application) -> None:
+def _add_apps(found: Discovered) -> None:
     """Import the modules that the apps include, and add the apps' tasks and hooks."""
     found.apps = list(dict.fromkeys(found.apps))
     for app in found.apps:
@@ -209,7 +209,7 @@ def _set_up_django(*, required: bool) -> None:
         raise WorkerStartError(f"cannot set Django up with {settings}: {summary(cause)}") from cause
 
 
-def _add_django(found: Application, alias: str | None, queues: Sequence[str]) -> None:
+def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> None:
     """Add the project's Django tasks and its cluster, and treat every task like a request."""
     from timeball.client.worker.hosting.django_requests import as_requests
 
@@ -281,7 +281,7 @@ def _has_hooks(module: ModuleType) -> bool:
     return any(kinds_of(value) for value in vars(module).values())
 
 
-def _collect(root: ModuleType, found: Application) -> bool:
+def _collect(root: ModuleType, found: Discovered) -> bool:
     """Add a module's tasks, apps and hooks, and return whether it has a task or an app."""
     before = len(found.tasks) + len(found.django_tasks) + len(found.apps)
     for name, module in list(sys.modules.items()):
@@ -299,7 +299,7 @@ def _collect(root: ModuleType, found: Application) -> bool:
     return len(found.tasks) + len(found.django_tasks) + len(found.apps) > before
 
 
-def _collect_tasks_module(package: ModuleType, found: Application) -> bool:
+def _collect_tasks_module(package: ModuleType, found: Discovered) -> bool:
     """Collect `PACKAGE.tasks`, if there is such a module."""
     name = f"{package.__name__}.tasks"
     if not hasattr(package, "__path__") or importlib.util.find_spec(name) is None:
@@ -307,7 +307,7 @@ def _collect_tasks_module(package: ModuleType, found: Application) -> bool:
     return _collect(_import_in_project(name), found)
 
 
-def _collect_hooks(module: ModuleType, found: Application) -> None:
+def _collect_hooks(module: ModuleType, found: Discovered) -> None:
     for value in list(vars(module).values()):
         for kind in kinds_of(value):
             hooks = found.startup if kind == "startup" else found.shutdown

@@ -3,7 +3,7 @@
 Each way out has a deadline, which a thread enforces even if the event loop is blocked:
 
     a signal, or the cluster stops it     the drain time, and `EXIT_S` for reports and hooks
-    it is recycled, or a handler is stuck the timeouts of its jobs; one without gets `Limits`' own
+    it is recycled, or a handler is stuck the timeouts of its jobs; one without gets a default
     the shutdown hooks                    the drain time or `EXIT_S`, whichever is longer
     threads that are left after them      the drain time, but 2 s to `EXIT_S`
 """
@@ -52,7 +52,7 @@ _MIN_THREADS_S = 2.0
 _TICK_S = 0.2
 
 
-class Limits(NamedTuple):
+class StopTimeouts(NamedTuple):
     """The time limits of a process; see `run_worker`."""
 
     drain_ms: int
@@ -113,15 +113,15 @@ class WorkerProcess:
     """
 
     def __init__(
-        self, parent: SupervisorLink | Supervisor, limits: Limits, probe: Probe | None
+        self, parent: SupervisorLink | Supervisor, timeouts: StopTimeouts, probe: Probe | None
     ) -> None:
         self._probe = probe
         self._link = parent if isinstance(parent, SupervisorLink) else None
         self._supervisor = parent if isinstance(parent, Supervisor) else None
         self._supervising: asyncio.Task[None] | None = None
-        self._limits = limits
-        self._drain_ms = limits.drain_ms
-        self._threads_s = min(max(limits.drain_ms / 1_000, _MIN_THREADS_S), EXIT_S)
+        self._timeouts = timeouts
+        self._drain_ms = timeouts.drain_ms
+        self._threads_s = min(max(timeouts.drain_ms / 1_000, _MIN_THREADS_S), EXIT_S)
         self._older_threads = set(threading.enumerate())
         self._worker: HostedWorker | None = None
         self._abandoned: Abandoned | None = None
@@ -186,10 +186,10 @@ class WorkerProcess:
         """Stop claiming, ask for a replacement, and exit when the running jobs have ended."""
         assert self._session is not None
         log.info("recycling this process: %s", reason)
-        self._session.limit_running(self._limits.recycle_drain_ms)
+        self._session.limit_running(self._timeouts.recycle_drain_ms)
         self._retire("recycled")
         # Not at once: with `--max-jobs 1`, each checkpoint would need a new process.
-        hand_over_after_ms = self._limits.recycle_drain_ms // 2
+        hand_over_after_ms = self._timeouts.recycle_drain_ms // 2
         self._session.request_stop(_UNLIMITED_MS, hand_over_after_ms)
 
     def _retire(self, reason: str) -> None:
@@ -212,9 +212,9 @@ class WorkerProcess:
 
     def _watch_for_stuck_handlers(self, session: Session) -> None:
         can_restart = os.name == "posix" and sys.argv[0] not in ("", "-")
-        if self._limits.kill_grace_ms is not None and can_restart:
-            session.interruptions.grace_ms = self._limits.kill_grace_ms
-            session.interruptions.on_stuck = self._replace
+        if self._timeouts.kill_grace_ms is not None and can_restart:
+            session.stopping_handlers.grace_ms = self._timeouts.kill_grace_ms
+            session.stopping_handlers.on_stuck = self._replace
 
     def _replace(self, blocks_loop: bool) -> None:
         """Start another process, and end this one when its other jobs have ended."""
@@ -227,7 +227,7 @@ class WorkerProcess:
             self._exit_code = 0
             self._exit()
         if not self._session.stopping:
-            self._session.limit_running(max(self._limits.recycle_drain_ms, _STUCK_DRAIN_MS))
+            self._session.limit_running(max(self._timeouts.recycle_drain_ms, _STUCK_DRAIN_MS))
             self._session.request_stop(_UNLIMITED_MS)
             if self._supervisor is not None:
                 self._supervisor.take_over()

@@ -33,9 +33,14 @@ from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.locations import source_directories
-from timeball.client.worker.hosting.process import HostedWorker, Limits, Recycler, WorkerProcess
+from timeball.client.worker.hosting.process import (
+    HostedWorker,
+    Recycler,
+    StopTimeouts,
+    WorkerProcess,
+)
 from timeball.client.worker.hosting.supervisor import Supervisor
-from timeball.client.worker.interruptions import KILL_GRACE_MS
+from timeball.client.worker.stopping_handlers import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY
 
 log = logging.getLogger("timeball.worker")
@@ -118,7 +123,7 @@ def run_worker(
     drain_ms = duration_ms(drain_ms, "drain_ms")
     if recycle_drain_ms is None:
         recycle_drain_ms = max(RECYCLE_DRAINS * drain_ms, MIN_RECYCLE_DRAIN_MS)
-    limits = Limits(
+    timeouts = StopTimeouts(
         drain_ms,
         duration_ms(recycle_drain_ms, "recycle_drain_ms"),
         None if kill_grace_ms is None else duration_ms(kill_grace_ms, "kill_grace_ms"),
@@ -146,7 +151,7 @@ def run_worker(
     probe = Probe() if health else None
     if server is not None:
         server.probe = probe
-    process = WorkerProcess(parent, limits, probe)
+    process = WorkerProcess(parent, timeouts, probe)
 
     async def work() -> None:
         async with Client(connection, middleware=configured_middleware()) as client:

@@ -36,12 +36,12 @@ import msgspec
 
 from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
-from timeball.client.worker.hosting.health.metrics import Counters
+from timeball.client.worker.hosting.health.metrics import ProcessCounters
 from timeball.client.worker.hosting.health.probe import (
     BLOCKED_NOT_LIVE_S,
     DRAINING,
     STARTING,
-    Condition,
+    ProcessCondition,
     Report,
 )
 from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, RELAY, Abandoned, Status
@@ -75,7 +75,7 @@ class _Handover(msgspec.Struct):
     """The id and the socket of each, whether it is retiring, and its last status."""
     spared: set[int]
     abandoned: Abandoned
-    health: tuple[int, Counters] | None = None
+    health: tuple[int, ProcessCounters] | None = None
 
 
 class _Inherited:
@@ -150,18 +150,18 @@ class _Slot:
     error: str = ""
     """Why its latest process failed."""
 
-    def condition(self) -> Condition:
+    def condition(self) -> ProcessCondition:
         process = self.process
         ready_s = process.ready_s if process else None
         stable = ready_s is not None and time.monotonic() - ready_s >= STABLE_S
         if self.delay_s >= CRASH_LOOP_DELAY_S and not stable:
-            return Condition(f"crash loop: {self.error}", live=False)
+            return ProcessCondition(f"crash loop: {self.error}", live=False)
         if process is None:
-            return Condition(f"restarting: {self.error}") if self.error else STARTING
+            return ProcessCondition(f"restarting: {self.error}") if self.error else STARTING
         if process.retiring:
-            return Condition("waiting for old processes to finish their jobs")
+            return ProcessCondition("waiting for old processes to finish their jobs")
         if process.last is not None and process.silent_polls * POLL_S >= BLOCKED_NOT_LIVE_S:
-            return Condition("the process does not respond", live=False)
+            return ProcessCondition("the process does not respond", live=False)
         return process.report.condition
 
 
@@ -191,7 +191,7 @@ class Supervisor:
         self._stopping = False
         self._error: str | None = None
         self.health: HealthServer | None = None
-        self._saved_health: tuple[int, Counters] | None = None
+        self._saved_health: tuple[int, ProcessCounters] | None = None
         if handover is not None:
             self._resume(int(handover))
 
@@ -268,7 +268,7 @@ class Supervisor:
     def _publish(self, health: HealthServer) -> None:
         conditions = [slot.condition() for slot in self._slots]
         if self._stopping or not conditions:
-            conditions = [Condition(f"stopping: {self._error}") if self._error else DRAINING]
+            conditions = [ProcessCondition(f"stopping: {self._error}") if self._error else DRAINING]
         health.publish(conditions, [process.report for process in self._processes()])
 
     def _signalled(self) -> None:
@@ -402,7 +402,7 @@ class Supervisor:
         slot.delay_s = min(max(2 * slot.delay_s, FIRST_DELAY_S), MAX_DELAY_S)
         slot.start_s, slot.error = time.monotonic() + slot.delay_s, error
         if self.health is not None:
-            self.health.add(Counters(restarts={"crashed": 1}))
+            self.health.add(ProcessCounters(restarts={"crashed": 1}))
         log.error("%s; starting another in %g s", error, slot.delay_s)
 
 

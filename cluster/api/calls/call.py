@@ -18,7 +18,7 @@ from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors.rejections import no_such_job
 from timeball.cluster.http.buffers import ByteSemaphore
 from timeball.cluster.http.messages import Request
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
@@ -63,7 +63,7 @@ class ApiCall(ScopedCall):
             return replace(operation, operation=self.audited(operation.operation))
         return self.auditor.wrap(operation, emits_event=emits_event) or operation
 
-    def propose(self, operation: AnyOperation) -> Promise[Any]:
+    def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
         """Propose an operation within the caller's queues, together with its audit entry."""
         return super().propose(self.audited(operation))
 
@@ -175,7 +175,7 @@ class BoundHandler:
         size = len(request.body)
         if size > _SMALL_BODY_BYTES and self._bodies is not None:
             return self._when_room(begun, self._bodies, size)
-        return self._in_turn(begun) if self._paged or call.is_large else begun
+        return self._in_time_slice(begun) if self._paged or call.is_large else begun
 
     async def _when_room(self, coroutine: Any, bodies: ByteSemaphore, size: int) -> Answer:
         """Run a handler that keeps its decoded body while it waits."""
@@ -186,16 +186,16 @@ class BoundHandler:
             raise
         try:
             result: Answer = await (
-                self._in_turn(coroutine) if size > LARGE_BODY_BYTES else coroutine
+                self._in_time_slice(coroutine) if size > LARGE_BODY_BYTES else coroutine
             )
             return result
         finally:
             bodies.release(size)
 
-    async def _in_turn(self, coroutine: Any) -> Answer:
+    async def _in_time_slice(self, coroutine: Any) -> Answer:
         """Run a handler that may take milliseconds, but not many such in one loop iteration."""
         try:
-            await self._services.time_slice.wait_for_turn()
+            await self._services.time_slice.wait_for_time()
         except BaseException:
             coroutine.close()
             raise

@@ -20,7 +20,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.http.interface import RequestRules
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 
 APPLIED: Final = "Preference-Applied"
 MAX_WAIT_S: Final = 60
@@ -46,13 +46,13 @@ class HandlerResult:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Deferred:
-    """What a handler returns if it waits for exactly one promise. It needs no coroutine."""
+    """What a handler returns if it waits for exactly one future. It needs no coroutine."""
 
-    def __init__(self, promise: Promise[Any]) -> None:
-        self.promise = promise
+    def __init__(self, future: InlineFuture[Any]) -> None:
+        self.future = future
 
     def finish(self) -> HandlerResult:
-        """Run the rest of the handler, once the promise has settled. Raises as a handler does."""
+        """Run the rest of the handler, once the future has settled. Raises as a handler does."""
         raise NotImplementedError
 
 

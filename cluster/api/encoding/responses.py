@@ -32,7 +32,7 @@ class ResponseEncoder:
         self._json: Final = msgspec.json.Encoder(enc_hook=self._convert_or_skip)
         self._free_bytes = 0
         self._skipped: list[StoredValue] = []
-        self._turns: Final = asyncio.Semaphore(_CONVERSIONS)
+        self._slots: Final = asyncio.Semaphore(_CONVERSIONS)
         self.estimated_bytes = 0
         """The size of the last message for which `encode` returned values."""
 
@@ -51,14 +51,14 @@ class ResponseEncoder:
     async def encode_in_slices(self, message: Any, values: list[StoredValue]) -> bytes:
         """Return the JSON body of a message for which `encode` returned `values`."""
         values.reverse()
-        await self._turns.acquire()
+        await self._slots.acquire()
         try:
             while values:
-                await self._time_slice.wait_for_turn()
+                await self._time_slice.wait_for_time()
                 values.pop().to_json()
             return encode(message, "json")
         finally:
-            self._turns.release()
+            self._slots.release()
 
     def _convert_or_skip(self, value: StoredValue) -> Any:
         self._free_bytes -= len(value.packed)

@@ -83,7 +83,7 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     services = call.services
 
     async def read(handler: Any, **query: int | str) -> Any:
-        await services.time_slice.wait_for_turn()
+        await services.time_slice.wait_for_time()
         as_text = QueryString({name: str(value) for name, value in query.items()})
         return await handler(ApiCall(services, call.request, as_text, None))
 

@@ -64,7 +64,7 @@ class _PendingClaim(Deferred):
         self._format: Format = call.request.response_format
 
     def finish(self) -> HandlerResult:
-        leases: list[Lease] = self.promise.result()
+        leases: list[Lease] = self.future.result()
         instruction = None
         if instructions := self._services.state.instructions:
             instruction = instruction_of(instructions, self._claim.worker)

@@ -34,7 +34,7 @@ from timeball.cluster.api.calls.consistency import CONSISTENCY, wait_until_fresh
 from timeball.cluster.api.calls.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.encoding.handler_results import APPLIED_INDEX
 from timeball.cluster.api.errors.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.derived.event_log import LoggedEvent, Position, Reader, behind
+from timeball.cluster.derived.event_log import EventReader, LoggedEvent, Position, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.services.node import Services
@@ -288,7 +288,7 @@ class _Subscription:
 
     def __init__(self, call: ApiCall, position: Position, wanted: EventFilter) -> None:
         self._event_log = call.services.event_log
-        self._reader = Reader(self._event_log, position)
+        self._reader = EventReader(self._event_log, position)
         self._wanted = wanted
         self._principal, self._visible = call.principal, call.visible
 

@@ -48,7 +48,7 @@ from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
 from timeball.cluster.api.parsing.named_limits import parse_uses
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
-    Condition,
+    IfMatch,
     etag_of,
     named_etag_of,
     parse_if_match,
@@ -132,7 +132,7 @@ async def _put(
 
 
 async def _replace(
-    call: ApiCall, write: Write[Changed], body: messages.JobPut, condition: Condition
+    call: ApiCall, write: Write[Changed], body: messages.JobPut, condition: IfMatch
 ) -> Changed:
     """Replace the definition of an existing job, if its version meets the condition."""
     services, request = call.services, call.request

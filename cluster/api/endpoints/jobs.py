@@ -40,7 +40,7 @@ from timeball.cluster.api.views.jobs import JOB_STATES, has_sensitive_arguments,
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.api.writes.scheduled_workflows import render_steps
 from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.named_limits import limit_waits
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.model.records import Execution, Job, JobState
@@ -81,7 +81,7 @@ class _PendingBatch:
     """What the response to a batch needs once its operations are committed."""
 
     def __init__(self) -> None:
-        self.proposed: list[Promise[JobsCreated]] = []
+        self.proposed: list[InlineFuture[JobsCreated]] = []
         self.sizes: list[int] = []
         """The number of jobs in each operation."""
         self.timetables: dict[int, InvalidRequest | None] = {}
@@ -109,7 +109,7 @@ class PendingCreate(Deferred):
         self._warnings = warnings + (parsed.warnings or []) if warnings else parsed.warnings
 
     def finish(self) -> HandlerResult:
-        result: JobsCreated = self.promise.result()
+        result: JobsCreated = self.future.result()
         created = _results_of(result, 1)[0]
         if created.status not in _EXISTING:
             raise create_error(self._call.services, created, "", self._over)
@@ -143,9 +143,9 @@ def create_job(call: ApiCall) -> Deferred | Awaitable[HandlerResult]:
 
 
 async def _create_large_job(call: ApiCall) -> HandlerResult:
-    """A coroutine waits for its turn. Many connections may deliver a job in one loop iteration."""
+    """A coroutine waits for a time slice. Many connections may deliver a job in one iteration."""
     pending = _propose_job(call)
-    await all_results([pending.promise])
+    await all_results([pending.future])
     return pending.finish()
 
 
@@ -179,7 +179,7 @@ async def create_jobs(call: ApiCall) -> HandlerResult:
         await services.time_slice.begin()
         batch = await _propose_batch(call)
     finally:
-        services.batch_turns.release()
+        services.batch_slots.release()
     created: list[Created] = []
     for result, size in zip(await all_results(batch.proposed), batch.sizes, strict=True):
         created += _results_of(result, size)

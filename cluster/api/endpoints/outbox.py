@@ -36,7 +36,7 @@ from timeball.cluster.api.writes.keyed_messages import (
 )
 from timeball.cluster.api.writes.scheduled_workflows import parse_put, parse_steps
 from timeball.cluster.history.lookups import may_see_workflow
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.model.records import JobState
@@ -84,7 +84,7 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     services = call.services
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
-    proposed: dict[int, Promise[Any]] = {}
+    proposed: dict[int, InlineFuture[Any]] = {}
     latest: dict[LineName | str, str] = {}
     await services.admit_batch()
     try:
@@ -123,7 +123,7 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
             if services.time_slice.clock() >= services.time_slice.ends_s:
                 await services.time_slice.yield_now()
     finally:
-        services.batch_turns.release()
+        services.batch_slots.release()
     for place, result in zip(proposed, await all_results(list(proposed.values())), strict=True):
         outcomes[place] = result
     results = []

@@ -37,7 +37,7 @@ from timeball.cluster.api.parsing.repeated_steps import repeated_name_errors
 from timeball.cluster.api.views.durable import warnings_of
 from timeball.cluster.api.writes.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.http.messages import Request
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.node import PARTLY_APPLIED, Propose, all_results
 from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.model.backoff import backoff_ms
@@ -400,7 +400,7 @@ def report_all(propose: Propose, operation: BatchOperation, items: list[Any]) ->
     return proposed[0] if len(proposed) == 1 else _joined(proposed)
 
 
-async def _joined(proposed: list[Promise[Any]]) -> Sequence[ItemResult]:
+async def _joined(proposed: list[InlineFuture[Any]]) -> Sequence[ItemResult]:
     return [*chain.from_iterable(await all_results(proposed))]
 
 

@@ -109,7 +109,7 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     # Of the request and not of the job, which a deploy may change before a retry.
     checksum = extend_checksum(1, (task.name, key, replace(body, headers={}))) if request_id else 0
     pending = PendingCreate(call, request_id, parsed, checksum, warnings)
-    await all_results([pending.promise])
+    await all_results([pending.future])
     return pending.finish()
 
 

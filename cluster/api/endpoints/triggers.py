@@ -244,9 +244,9 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     request_id = call.scoped(parse_request_id(call.request))
     job = await _find_original(call)
     call.require_limits_of(job)
-    await services.time_slice.wait_for_turn()
+    await services.time_slice.wait_for_time()
     payload = edited_payload(job, job.payload, body)
-    await services.time_slice.wait_for_turn()
+    await services.time_slice.wait_for_time()
     copy, warnings = copy_of(call, job, job.options, payload), None
     if body.args or body.remove or body.payload is not msgspec.UNSET:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
@@ -254,7 +254,7 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
     parser = JobParser(call, request_id, checksummed=True)
     parsed = parser.build(copy, "")
     pending = PendingCreate(call, request_id, parsed, parser.checksum, warnings)
-    await all_results([pending.promise])
+    await all_results([pending.future])
     return pending.finish()
 
 

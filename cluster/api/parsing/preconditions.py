@@ -53,7 +53,7 @@ def with_etag(request: Request, view: object, etag: str, level: int) -> HandlerR
     return HandlerResult(view, headers={"ETag": etag})
 
 
-class Condition(msgspec.Struct, frozen=True):
+class IfMatch(msgspec.Struct, frozen=True):
     """An `If-Match` condition: any existing version, or one of the listed tags."""
 
     tags: tuple[str, ...] | None
@@ -91,12 +91,12 @@ class Condition(msgspec.Struct, frozen=True):
         return versions[0] if versions else None
 
 
-def parse_if_match(request: Request) -> Condition | None:
+def parse_if_match(request: Request) -> IfMatch | None:
     """Return the `If-Match` condition, or None. Raises InvalidRequest."""
     text = request.headers.get(IF_MATCH)
     if text is None:
         return None
-    return Condition(None if text == "*" else tuple(_strong_tags(text)))
+    return IfMatch(None if text == "*" else tuple(_strong_tags(text)))
 
 
 def parse_if_none_match(request: Request) -> bool:

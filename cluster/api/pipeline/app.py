@@ -1,10 +1,10 @@
 """The request pipeline: check the origin, route, authorize, negotiate, handle or forward, render.
 
 Handlers raise exceptions, and this is the only place where one becomes a problem document.
-Deferred handlers whose promises settle in one loop iteration are finished together in the next.
+Deferred handlers whose futures settle in one loop iteration are finished together in the next.
 
-A read whose response proves large needs a turn in the pool of responses. If it has to wait, the
-response is discarded and the read is repeated in its turn, so a waiting read holds no memory.
+A read whose response proves large needs room in the pool of responses. If it has to wait, the
+response is discarded and the read is repeated later, so a waiting read holds no memory.
 """
 
 # Compiled with mypyc.
@@ -81,7 +81,7 @@ BeforeHandler = Callable[[Permission | None, Request], Awaitable[None] | None]
 
 
 class _MustWait(Exception):
-    """Discards a large response to a read that has to wait for its turn."""
+    """Discards a large response to a read that has to wait for room."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -197,7 +197,7 @@ class ApiApplication(Application):
         self.response_counts[key] = self.response_counts.get(key, 0) + 1
 
     def finish_soon(self, task: RequestTask) -> None:
-        """Finish a task in the next loop iteration: promises settle while an entry is applied."""
+        """Finish a task in the next loop iteration: futures settle while an entry is applied."""
         if not self._settled:
             asyncio.get_running_loop().call_soon(self._finish_settled)
         self._settled.append(task)
@@ -236,7 +236,7 @@ class RequestTask(PendingResponse, Watcher):
         self._reserved = False
         """Whether this task may be known to the pool of responses."""
         self._wanted_bytes = 0
-        """The size of a response that was discarded, until the task has its turn."""
+        """The size of a response that was discarded, until the pool has room for it."""
         self._watched_for: Principal | None = None
         """Set while this task is in the application's `open_requests`."""
 
@@ -269,7 +269,7 @@ class RequestTask(PendingResponse, Watcher):
             return
         if isinstance(begun, Deferred):
             self._deferred = begun
-            begun.promise.watch(self)
+            begun.future.watch(self)
         elif self._rendered is None:
             self._run(begun)
         else:
@@ -295,7 +295,7 @@ class RequestTask(PendingResponse, Watcher):
         elif not self._done:
             deferred, self._deferred = self._deferred, None
             if deferred is not None:
-                deferred.promise.abandon()
+                deferred.future.abandon()
             rendered, self._rendered = self._rendered, None
             _drop(rendered)
             self.set_result(None)
@@ -354,14 +354,14 @@ class RequestTask(PendingResponse, Watcher):
             return  # it has taken effect, so its response never waits
         pool = self._application.responses
         self._reserved = True
-        if not pool.has_turn(self, size):
+        if not pool.may_hold(self, size):
             self._wanted_bytes = size
             raise _MustWait
         if not pool.hold(self, size):
             raise _from_http_error(no_memory_error())
 
     def _repeat(self) -> None:
-        """Handle a read again in its turn. It has already waited as long as it prefers."""
+        """Handle a read again, now that it fits. It has already waited as long as it prefers."""
         request = self.request
         request.headers = {name: text for name, text in request.headers.items() if name != "prefer"}
         self._wanted_bytes = 0
@@ -395,7 +395,7 @@ class RequestTask(PendingResponse, Watcher):
         self._render_error(error)
         deferred, self._deferred = self._deferred, None
         if deferred is not None:
-            deferred.promise.abandon()
+            deferred.future.abandon()
             self.deliver()
         elif self._running is not None:
             self._running.cancel()
@@ -412,7 +412,7 @@ class RequestTask(PendingResponse, Watcher):
     # --- deferred handlers -------------------------------------------------------------------
 
     def settled(self) -> None:
-        """Schedule the second half of the handler, whose promise has settled."""
+        """Schedule the second half of the handler, whose future has settled."""
         self._application.finish_soon(self)
 
     def resume(self, position: str) -> int:
@@ -421,7 +421,7 @@ class RequestTask(PendingResponse, Watcher):
         if deferred is None:
             return 0
         if self._watched_for is not None and (denied := self._lost_access()) is not None:
-            deferred.promise.abandon()
+            deferred.future.abandon()
             self._render_error(denied)
             return 0
         unfinished: Awaitable[Response] | None = None

@@ -63,7 +63,7 @@ async def complete_with_follow_ups(
     if invalid is not None:
         return await _fail(services, success, invalid)
     if call.is_large:
-        await services.time_slice.wait_for_turn()
+        await services.time_slice.wait_for_time()
     refusal = None
     try:
         operation = await _operation(call, success, item)

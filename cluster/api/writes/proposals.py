@@ -8,14 +8,14 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from timeball.cluster.raft.group_commit import GroupCommit
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.state.schema.operations import AnyOperation, encode_operation
 
 _OVERHEAD_BYTES: Final = 256
 """Memory that a queued operation takes besides its bytes: the entry header and the waiter."""
 
 
-class _Proposal(Promise[Any]):
+class _Proposal(InlineFuture[Any]):
     """The result of one operation, which is written even if its waiter disconnects."""
 
     def __init__(self, proposals: Proposals, started: float) -> None:
@@ -42,8 +42,8 @@ class Proposals:
         self._clock: Final = clock
         self._observe_ms: Final = observe_ms
 
-    def propose(self, operation: AnyOperation) -> Promise[Any]:
-        """Submit one operation. The promise holds its result or a consensus error."""
+    def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
+        """Submit one operation. The future holds its result or a consensus error."""
         proposal = _Proposal(self, self._clock())
         # Encode now, while it is in the CPU cache; then one object waits, not several per item.
         encoded = encode_operation(operation)

@@ -21,7 +21,7 @@ from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.errors.rejections import refusal_error
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.tasks import called_task, without_headers, without_mark
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.schema import operations, workflows
@@ -250,7 +250,7 @@ async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:
     remaining = graph.parts[:-1]
     while remaining:
         count = _PARTS_IN_FLIGHT if draft else 1  # the first result names the draft
-        proposed: list[Promise[WorkflowResult]] = []
+        proposed: list[InlineFuture[WorkflowResult]] = []
         for steps in remaining[:count]:
             operation = operations.UploadGraph(GraphPart(steps, draft, start))
             proposed.append(services.propose(operation))

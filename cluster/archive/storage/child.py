@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.archive.storage.index_budget import TimedIndexBudget
 from timeball.cluster.runtime.resources import configure_malloc
 
@@ -50,7 +50,7 @@ def main() -> None:
     configure_malloc()
     gc.freeze()
     gc.set_threshold(20_000)
-    engine = Engine(TimedIndexBudget())
+    engine = StorageEngine(TimedIndexBudget())
     sys.setswitchinterval(_SWITCH_S)
     changes, *reads = map(int, sys.argv[1:])
     for reader, descriptor in zip(commands.READERS, reads, strict=True):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.cluster.archive.commands import CellKey, Evicted, Gap, QueueLimits
+from timeball.cluster.archive.commands import CellKey, Evicted, Gap, RetentionByQueue
 
 SCHEMA_VERSION = 1
 FILE_NAME = "archive.db"
@@ -126,7 +126,7 @@ class Progress(msgspec.Struct, omit_defaults=True):
     """The default age limit that `blocks.check_ms` was computed with."""
     scrub: bool = False
     """Whether the write-ahead log may still hold purged bytes."""
-    queues: QueueLimits = {}
+    queues: RetentionByQueue = {}
     evicted: Evicted | None = None
     dropped: dict[str, int] = {}
     """See `Summary.dropped`."""

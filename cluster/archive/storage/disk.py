@@ -53,7 +53,7 @@ class Plan(NamedTuple):
     made_at: float
 
 
-class Disk:
+class ArchiveDisk:
     """The disk of one archive. It outlives the connections, which a full disk closes."""
 
     def __init__(self, directory: Path | None, min_free_bytes: int) -> None:

@@ -17,11 +17,11 @@ from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Sum
 from timeball.cluster.archive.rows import end_of
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.blocks import DamagedBlock
-from timeball.cluster.archive.storage.disk import Disk
+from timeball.cluster.archive.storage.disk import ArchiveDisk
 from timeball.cluster.archive.storage.index_budget import IndexBudget
-from timeball.cluster.archive.storage.reader import Reader
+from timeball.cluster.archive.storage.reader import ArchiveReader
 from timeball.cluster.archive.storage.replayed import Replayed
-from timeball.cluster.archive.storage.writer import Writer
+from timeball.cluster.archive.storage.writer import ArchiveWriter
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _DISK_FULL = "the disk is full"
@@ -31,7 +31,7 @@ _CHECK_EVERY = 200
 """Instructions of SQLite's virtual machine. Fetching a block takes about 20."""
 
 
-class Engine:
+class StorageEngine:
     """Executes commands, and never raises. One thread may change it while one uses each reader.
 
     A failed change closes the archive; the next command must be `Open`.
@@ -41,9 +41,9 @@ class Engine:
         self._budget = budget or IndexBudget()
         self._resources = ExitStack()
         self._reading = [threading.Lock() for _ in READERS]
-        self._disk: Disk | None = None
-        self.writer: Writer | None = None
-        self._readers: list[Reader] = []
+        self._disk: ArchiveDisk | None = None
+        self.writer: ArchiveWriter | None = None
+        self._readers: list[ArchiveReader] = []
 
     def change(self, command: commands.Change) -> Summary | Failure:
         """Execute a command that changes the archive."""
@@ -89,7 +89,7 @@ class Engine:
     def _open(self, command: commands.Open) -> Summary:
         self.close()
         directory = None if command.directory is None else Path(command.directory)
-        self._disk = self._disk or Disk(directory, command.limits.min_free_bytes)
+        self._disk = self._disk or ArchiveDisk(directory, command.limits.min_free_bytes)
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
@@ -100,7 +100,7 @@ class Engine:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
         replayed = Replayed()
-        writer = Writer(db, self._disk, command.limits, replayed, self._budget)
+        writer = ArchiveWriter(db, self._disk, command.limits, replayed, self._budget)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))
@@ -110,7 +110,7 @@ class Engine:
         for _ in READERS:
             if directory is not None:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
-            readers.append(Reader(db, replayed, self._budget))
+            readers.append(ArchiveReader(db, replayed, self._budget))
         self.writer, self._readers = writer, readers
         return summary
 

@@ -45,7 +45,7 @@ _REPLAYS_FORGOTTEN = (
 )
 
 
-class Reader:
+class ArchiveReader:
     """A reading connection."""
 
     def __init__(self, db: sqlite3.Connection, replayed: Replayed, budget: IndexBudget) -> None:

@@ -15,7 +15,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from timeball.cluster.archive.commands import FIRST_CELL, Evicted, Limits, QueueLimits
+from timeball.cluster.archive.commands import (
+    FIRST_CELL,
+    Evicted,
+    RetentionByQueue,
+    RetentionSettings,
+)
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Item, Row
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks
@@ -48,7 +53,7 @@ def _has_failed(row: Item) -> bool:
 class Retention:
     """The retention rules, within one transaction."""
 
-    def __init__(self, blocks: Blocks, limits: Limits, progress: Progress) -> None:
+    def __init__(self, blocks: Blocks, limits: RetentionSettings, progress: Progress) -> None:
         self._blocks = blocks
         self._db = blocks.db
         self._limits = limits
@@ -71,7 +76,7 @@ class Retention:
         check_ms = min(rows[-1].finished_ms, rows[0].finished_ms + keep_ms // 8) + keep_ms
         self._blocks.add(rows, segment, lane, kind, check_ms)
 
-    def configure(self, queues: QueueLimits | None) -> None:
+    def configure(self, queues: RetentionByQueue | None) -> None:
         """Apply changed limits to the blocks that exist."""
         db, progress = self._db, self._progress
         if progress.keep_ms != self._limits.keep_ms:

@@ -18,7 +18,7 @@ from collections import deque
 from itertools import accumulate, pairwise
 
 from timeball.cluster.archive.storage.database import WAITING, scalar
-from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Entries, Probe, offsets
+from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Entries, IndexProbe, offsets
 
 SHARD_ENTRIES = 65_536
 SHARD_BLOCKS = 256
@@ -37,7 +37,7 @@ class ValueIndex:
 
     # Reading.
 
-    def look_up(self, probe: Probe, highest: int) -> set[int]:
+    def look_up(self, probe: IndexProbe, highest: int) -> set[int]:
         """Return the blocks up to `highest` that may have a value. Some may no longer exist."""
         db, needle = self._db, probe.value + probe.name
         unsorted = db.execute(

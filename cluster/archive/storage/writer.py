@@ -16,10 +16,10 @@ from timeball.cluster.archive.commands import (
     CopyBack,
     Gap,
     KeepStatistics,
-    Limits,
     Piece,
     Regain,
     Repair,
+    RetentionSettings,
     Salvage,
     StatisticsPage,
     Summary,
@@ -52,7 +52,7 @@ from timeball.cluster.archive.storage.database import (
     transaction,
     used_bytes,
 )
-from timeball.cluster.archive.storage.disk import MIN_BYTES, Disk, Plan
+from timeball.cluster.archive.storage.disk import MIN_BYTES, ArchiveDisk, Plan
 from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
@@ -76,14 +76,14 @@ _SHRINK_BYTES = 4 * 1024 * 1024
 """How much one transaction deletes or moves for a full disk, at most."""
 
 
-class Writer:
+class ArchiveWriter:
     """The writing connection. After an exception it must be closed."""
 
     def __init__(
         self,
         db: sqlite3.Connection,
-        disk: Disk,
-        limits: Limits,
+        disk: ArchiveDisk,
+        limits: RetentionSettings,
         replayed: Replayed,
         budget: IndexBudget,
     ) -> None:

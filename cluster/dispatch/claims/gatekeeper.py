@@ -4,12 +4,12 @@ A lane whose head does not fit waits at the gate that stops it, and costs nothin
 changes. Shares that are bound to claims in flight count as taken, so no claim is refused.
 
 At a named limit the lanes go strictly by rank, so cheap jobs cannot pass a costly one for ever. The
-lane whose turn has come gets a *promise*: its share is kept until a claim takes its head. A promise
+lane whose turn has come gets a *reservation*: its share is kept until a claim takes its head. That
 lapses, because the worker may be busy or gone. For one lane of a queue at a time, it lasts twice as
-long after each lapse. A lane that has been sent back and forth between gates also gets promises
+long after each lapse. A lane that has been sent back and forth between gates also gets reservations
 from the more specific ones while it waits.
 
-A concurrency key has no order of its own and makes no promises: the ready queue decides.
+A concurrency key has no order of its own and makes no reservations: the ready queue decides.
 """
 
 # Compiled with mypyc.
@@ -22,7 +22,14 @@ from heapq import heappush
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gate_table import NO_GATES, GateTable, reserve
-from timeball.cluster.dispatch.claims.lanes import Entry, Gate, Gathering, Lane, Needs, QueueLanes
+from timeball.cluster.dispatch.claims.lanes import (
+    Gate,
+    Gathering,
+    Lane,
+    LaneEntry,
+    Needs,
+    QueueLanes,
+)
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.admission import uses_of
@@ -40,9 +47,9 @@ from timeball.wheel import TimingWheel, partition_of
 
 EARLIER_JOBS: Final = "earlier_jobs"
 """The reason for a wait whose share fits, but is kept for others."""
-PROMISE_MS: Final = 1_000
+RESERVATION_MS: Final = 1_000
 _MAX_DOUBLINGS: Final = 12
-_MOVES_BEFORE_PROMISES: Final = 2
+_MOVES_BEFORE_RESERVATIONS: Final = 2
 _PASSING: Final = (named_limits.MAX_CONCURRENCY, named_limits.RATE_LIMIT, EARLIER_JOBS)
 """The reasons that end without an operator or a hold, as others finish or time passes."""
 
@@ -68,12 +75,12 @@ class Gatekeeper:
         self._queues = ready.lanes
         self.table = GateTable(state)
         self._lanes: dict[object, Lane] = {}
-        self.entries: dict[Execution, Entry] = {}
-        self.tickets: dict[Execution, dict[str, Entry]] = {}
+        self.entries: dict[Execution, LaneEntry] = {}
+        self.tickets: dict[Execution, dict[str, LaneEntry]] = {}
         """By the name of the checkpoint."""
         self.waiting: dict[str, int] = {}
         """By named limit, the executions of the lanes that wait at its gates."""
-        self.timers: TimingWheel[Gate | Lane | Entry] = TimingWheel(now_ms)
+        self.timers: TimingWheel[Gate | Lane | LaneEntry] = TimingWheel(now_ms)
         self._to_move: deque[Lane] = deque()
         self._to_review: OrderedDict[Gate, None] = OrderedDict()
         self._sweeps: deque[list[Gate]] = deque()
@@ -123,7 +130,7 @@ class Gatekeeper:
             lane = self._lanes[kind] = self._new_lane(kind, needs, queue, uses, key, gathering)
             lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
-        entry = self.entries[execution] = Entry(execution, lane, order, uses)
+        entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
         if table is not None and table.awaited_acquire(now_ms) is not None:
             deadline_ms = table.due_ms_of(table.waiting_for)
             if deadline_ms < FOREVER_MS:
@@ -165,7 +172,7 @@ class Gatekeeper:
         queue.claimed.add(lane.needs)
         return self._passes(lane, None, now_ms) and self.bind(entry, now_ms)
 
-    def follower(self, lane: Lane, now_ms: int) -> Entry | None:
+    def follower(self, lane: Lane, now_ms: int) -> LaneEntry | None:
         """Return the next head of a lane if it fits into the batch of the previous one.
 
         It need not wait for the turn of other lanes: they would each get a batch of one.
@@ -175,13 +182,13 @@ class Gatekeeper:
             return None
         return head if self._fits(lane, head, now_ms) else None
 
-    def bind(self, entry: Entry, now_ms: int) -> bool:
+    def bind(self, entry: LaneEntry, now_ms: int) -> bool:
         """Bind a head that fits its lane's gates, unless its concurrency key makes it wait."""
         execution, lane = entry.execution, entry.lane
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
             self.table.bound[execution] = reserve(lane.gates, entry.uses)
-        lane.home.turn, lane.home.served = self.table.next_number(), entry.uses
+        lane.home.last_served, lane.home.served_uses = self.table.next_number(), entry.uses
         lane.moves = lane.lapses = 0
         self.remove(execution)
         if not is_bound:
@@ -195,7 +202,7 @@ class Gatekeeper:
         has_lanes = key in self.table.keyed.get(job.queue, NO_GATES)
         return not key or (not has_lanes and self._has_key(execution))
 
-    def _fits(self, lane: Lane, head: Entry, now_ms: int) -> bool:
+    def _fits(self, lane: Lane, head: LaneEntry, now_ms: int) -> bool:
         for place, gate in enumerate(lane.gates):
             if self._state.limits.obstacle(head.uses[place], now_ms, gate.places, gate.cost):
                 return False
@@ -247,7 +254,7 @@ class Gatekeeper:
                 if allowance is not None and allowance.max_concurrency:
                     lane.is_urgent |= limits.has_place(execution, use.limit, use.key)
             order = (-definition_of(execution).priority, now_ms, execution.sequence)
-            tickets[name] = Entry(execution, lane, order, uses)
+            tickets[name] = LaneEntry(execution, lane, order, uses)
             lane.add(tickets[name])
             self._to_move.append(lane)
         return tickets[name].lane
@@ -258,7 +265,10 @@ class Gatekeeper:
         for name, entry in list(self.tickets[execution].items()):
             known = None if table is None else table.checkpoints.get(name)
             if known is not None and known.status is not CheckpointStatus.PENDING:
-                entry.lane.home.turn, entry.lane.home.served = self.table.next_number(), entry.uses
+                entry.lane.home.last_served, entry.lane.home.served_uses = (
+                    self.table.next_number(),
+                    entry.uses,
+                )
                 self._remove(entry)
             elif execution.state not in HELD:
                 self._remove(entry)
@@ -296,7 +306,7 @@ class Gatekeeper:
         return len(fired) >= steps
 
     def _lapse(self, lane: Lane) -> None:
-        self._withdraw_promise(lane)
+        self._withdraw_reservation(lane)
         lane.lapses += 1
         if lane.is_offered and lane.queue is not None:
             lane.queue.claimed.discard(lane.needs)
@@ -351,16 +361,18 @@ class Gatekeeper:
         if self._gathers(lane, now_ms):
             return
         if left is not None and lane.queue is not None and self._is_awaited(lane.head.execution):
-            lane.queue.claimed.add(lane.needs)  # also if another gate stops it: it needs promises
+            lane.queue.claimed.add(
+                lane.needs
+            )  # also if another gate stops it: it needs reservations
         if not self._passes(lane, left, now_ms):
             return
         lane.is_offered = True
         if lane.queue is None or (left is not None and _is_expected(lane)):
-            self._promise(lane, lane.gates, lane.head.uses, now_ms)
-            for _ in range(lane.batch_count - 1 if lane.promised else 0):
+            self._reserve(lane, lane.gates, lane.head.uses, now_ms)
+            for _ in range(lane.batch_count - 1 if lane.reserved else 0):
                 if not self._fits(lane, lane.head, now_ms):
                     break
-                lane.promised += reserve(lane.gates, lane.head.uses)
+                lane.reserved += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
             lane.queue.offer(lane)
             self._offers[lane.head.execution] = None
@@ -373,7 +385,7 @@ class Gatekeeper:
         batch.until_ms = lane.oldest_due_ms() + min(batch.wait_ms, self.max_batch_wait_ms)
         if batch.until_ms <= now_ms:
             return False
-        self._withdraw_promise(lane)
+        self._withdraw_reservation(lane)
         self._wait(lane, batch.gate, aside=True)
         batch.gate.timer = self.timers.insert(batch.until_ms, batch.gate)
         return True
@@ -382,8 +394,8 @@ class Gatekeeper:
         """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
         head = lane.head
         assert head is not None
-        promised = lane.promised
-        self._withdraw_promise(lane)
+        reserved = lane.reserved
+        self._withdraw_reservation(lane)
         if lane.key_gate is not None and not self._has_key(head.execution):
             self._wait(lane, lane.key_gate, aside=True)
             return False
@@ -395,7 +407,7 @@ class Gatekeeper:
             if reason == named_limits.COST_TOO_HIGH:
                 self._put_aside(lane, head, gate, now_ms)
                 return False
-            if not reason and gate.line and gate is not left and gate not in dict(promised):
+            if not reason and gate.line and gate is not left and gate not in dict(reserved):
                 reason = EARLIER_JOBS if gate.has_earlier(lane) else ""
             if not reason:
                 open_gates.append(gate)
@@ -406,9 +418,9 @@ class Gatekeeper:
         if closed is None:
             return True
         lane.moves += int(left is not None)
-        if lane.moves >= _MOVES_BEFORE_PROMISES and is_passing and _is_expected(lane):
+        if lane.moves >= _MOVES_BEFORE_RESERVATIONS and is_passing and _is_expected(lane):
             kept = [gate for gate in open_gates if gate.lanes <= closed.lanes]
-            self._promise(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)
+            self._reserve(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)
         self._wait(lane, closed, aside=False)
         return False
 
@@ -422,7 +434,7 @@ class Gatekeeper:
             return obstacle
         return limits.obstacle(LimitUse(use.limit, use.key), now_ms, places, cost)
 
-    def _put_aside(self, lane: Lane, head: Entry, gate: Gate, now_ms: int) -> None:
+    def _put_aside(self, lane: Lane, head: LaneEntry, gate: Gate, now_ms: int) -> None:
         """Let a head whose cost can never fit wait where it holds up no other execution."""
         if lane.queue is None or lane.has_one_cost:
             gate.aside_above = self._max_cost(gate)
@@ -460,7 +472,7 @@ class Gatekeeper:
         if lane.gate is not None and lane.gate.line:
             self._to_review[lane.gate] = None
         self._leave_gate(lane)
-        self._withdraw_promise(lane)
+        self._withdraw_reservation(lane)
         if lane.is_offered and lane.queue is not None and lane.head is not None:
             lane.queue.withdraw(lane)
             self._offers.pop(lane.head.execution, None)
@@ -483,25 +495,25 @@ class Gatekeeper:
         elif queue is not None:
             queue.for_batches += count
 
-    # Promises.
+    # Reservations.
 
-    def _promise(
+    def _reserve(
         self, lane: Lane, gates: list[Gate], uses: Sequence[LimitUse], now_ms: int
     ) -> None:
         if gates:
-            lane.promised = reserve(gates, uses)
-            lasts_ms = PROMISE_MS
-            if lane.queue is not None and lane.queue.first_promised is None:
-                lane.queue.first_promised = lane
+            lane.reserved = reserve(gates, uses)
+            lasts_ms = RESERVATION_MS
+            if lane.queue is not None and lane.queue.first_reserved is None:
+                lane.queue.first_reserved = lane
                 lasts_ms <<= min(lane.lapses, _MAX_DOUBLINGS)
             lane.lapse = self.timers.insert(now_ms + lasts_ms, lane)
 
-    def _withdraw_promise(self, lane: Lane) -> None:
+    def _withdraw_reservation(self, lane: Lane) -> None:
         if lane.lapse is not None:
             self.timers.cancel(lane.lapse)
-            if lane.queue is not None and lane.queue.first_promised is lane:
-                lane.queue.first_promised = None
-            shares, lane.promised, lane.lapse = lane.promised, [], None
+            if lane.queue is not None and lane.queue.first_reserved is lane:
+                lane.queue.first_reserved = None
+            shares, lane.reserved, lane.lapse = lane.reserved, [], None
             self._free(shares)
 
     def _free(self, shares: list[tuple[Gate, int]]) -> None:
@@ -535,7 +547,7 @@ class Gatekeeper:
         lane.key_gate, lane.batch = key_gate, batch
         return lane
 
-    def _remove(self, entry: Entry) -> None:
+    def _remove(self, entry: LaneEntry) -> None:
         lane, queue = entry.lane, entry.lane.queue
         if entry.deadline is not None:
             self.timers.cancel(entry.deadline)

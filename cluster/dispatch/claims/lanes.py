@@ -32,7 +32,7 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 """A batch gets no further job once its payloads have reached this size."""
 
 
-class Entry:
+class LaneEntry:
     """One execution in a lane."""
 
     __slots__ = ("bytes", "deadline", "execution", "lane", "number", "order", "uses")
@@ -56,22 +56,22 @@ class Gate:
 
     __slots__ = (
         *("aside", "aside_above", "cost", "is_named", "key", "lanes", "line", "name", "places"),
-        *("served", "stale", "timer", "turn", "waiting"),
+        *("served_uses", "stale", "timer", "last_served", "waiting"),
     )
 
-    def __init__(self, name: str, key: str, is_named: bool, turn: int) -> None:
+    def __init__(self, name: str, key: str, is_named: bool, last_served: int) -> None:
         self.name = name
         """That of the limit if `is_named`, or else that of the queue."""
         self.key = key
         self.is_named = is_named
-        self.turn = turn
+        self.last_served = last_served
         """Increases whenever a lane whose home this is has been served."""
-        self.served: Uses = ()
+        self.served_uses: Uses = ()
         """The uses that were served then. Only at their gates was that its turn."""
         self.lanes = 0
         """How many lanes pass it."""
         self.places = self.cost = 0
-        """What is promised to lanes, or bound to claims in flight."""
+        """What is reserved for lanes, or bound to claims in flight."""
         self.line: list[tuple[Rank, int, Lane]] = []
         """A heap of the lanes that wait their turn, with the `Lane.stay` of each."""
         self.stale = 0
@@ -91,7 +91,7 @@ class Gate:
             if lane.stay != stay:
                 heappop(line)
                 self.stale -= 1
-            elif rank[2] != lane.home.turn and self._is_among(lane.home.served):
+            elif rank[2] != lane.home.last_served and self._is_among(lane.home.served_uses):
                 heapreplace(line, (lane.rank(), stay, lane))
             else:
                 return lane
@@ -151,8 +151,8 @@ class QueueLanes:
         """The executions of the lanes that wait for more."""
         self.claimed: set[Needs] = set()
         """The `Lane.needs` that claims have met lately, so that a worker can be expected."""
-        self.first_promised: Lane | None = None
-        """The one lane whose promise may last longer than usual."""
+        self.first_reserved: Lane | None = None
+        """The one lane whose reservation may last longer than usual."""
         self._counts: dict[int, int] = {}
         """The executions by due time."""
         self._due_times: list[int] = []
@@ -217,7 +217,7 @@ class Lane:
             "is_offered",
             "is_urgent",
         ),
-        *("key_gate", "kind", "lapse", "lapses", "moves", "needs", "promised", "queue", "size"),
+        *("key_gate", "kind", "lapse", "lapses", "moves", "needs", "reserved", "queue", "size"),
         "stay",
     )
 
@@ -234,7 +234,7 @@ class Lane:
         self.batch: Gathering | None = None
         self.home = home
         """Its most specific gate. Lanes of one home go in due order, and homes take turns."""
-        self.head: Entry | None = None
+        self.head: LaneEntry | None = None
         self.size = 0
         self.is_urgent = False
         """Others wait for it to finish, so it goes before them."""
@@ -245,15 +245,15 @@ class Lane:
         """Where it waits."""
         self.stay = 0
         """Identifies its wait at `gate`."""
-        self.promised: list[tuple[Gate, int]] = []
+        self.reserved: list[tuple[Gate, int]] = []
         """The gates that keep a place for its head, each with a cost."""
         self.lapse: Timer | None = None
         self.moves = self.lapses = 0
-        """How often it has left one gate for another, or lost a promise, since it was served."""
+        """How often it has moved between gates, or lost a reservation, since it was served."""
         self._added = 0
         self._heap: list[tuple[Order, int]] = []
         """The entries behind the head. Those that are not in `_entries` have been removed."""
-        self._entries: dict[int, Entry] = {}
+        self._entries: dict[int, LaneEntry] = {}
 
     @property
     def batch_count(self) -> int:
@@ -261,10 +261,10 @@ class Lane:
         return 1 if self.batch is None else min(self.size, self.batch.size)
 
     def rank(self) -> Rank:
-        """Return its place at a gate: by urgency, priority, its home's turn and due time."""
+        """Return its place at a gate: by urgency, priority, `home.last_served` and due time."""
         assert self.head is not None
         priority, due_ms, sequence = self.head.order
-        return 0 if self.is_urgent else 1, priority, self.home.turn, due_ms, sequence
+        return 0 if self.is_urgent else 1, priority, self.home.last_served, due_ms, sequence
 
     def use_of(self, gate: Gate) -> LimitUse:
         """Return what its head needs of one of its `gates`."""
@@ -276,7 +276,7 @@ class Lane:
         assert self.head is not None
         return min([one.order[1] for one in [self.head, *self._entries.values()]])
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: LaneEntry) -> None:
         """Add an entry. If that becomes the head, the lane must be neither offered nor waiting."""
         self.size += 1
         self._added += 1
@@ -293,7 +293,7 @@ class Lane:
         self._entries[entry.number] = entry
         heappush(self._heap, (entry.order, entry.number))
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: LaneEntry) -> None:
         """Remove an entry. If that is the head, the lane must be neither offered nor waiting."""
         self.size -= 1
         if self.batch is not None:

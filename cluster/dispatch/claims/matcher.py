@@ -28,7 +28,7 @@ from timeball.cluster.dispatch.interfaces import Context, NotServing, TooManyCla
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Claim
@@ -131,7 +131,7 @@ class ClaimMatcher:
         requires, task = self._ready.needs(execution)
         return self.waiters.wants(execution.job.queue, requires, execution.latest.worker, task)
 
-    def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
+    def claim(self, request: ClaimRequest) -> InlineFuture[list[Lease]]:
         """Wait for executions; see `Dispatcher.claim`."""
         waiter = self._by_request.get(request.request_id)
         recovered = self._recover_grant(request.request_id) if waiter is None else None
@@ -258,8 +258,8 @@ class ClaimMatcher:
                 del self._matched[queue]
                 continue
             workers = 1
-            if turns := sharing.get(queue):
-                workers, waiter = len(turns), turns.pop()
+            if sharers := sharing.get(queue):
+                workers, waiter = len(sharers), sharers.pop()
             request = waiter.request
             offered, tasks = request.offered, request.tasks
             count = sets.count(offered, tasks)
@@ -267,7 +267,7 @@ class ClaimMatcher:
                 continue  # earlier claims of the round took all that it could take
             if limiter is not None:
                 count = min(count + self._limits.behind_offers(queue), allowed)
-            if turns is None and 0 < request.share < count:
+            if sharers is None and 0 < request.share < count:
                 firsts = self.waiters.one_per_worker(queue, count, sets)
                 workers = len(firsts)
                 sharing[queue] = firsts[:0:-1]
@@ -538,8 +538,8 @@ class ClaimMatcher:
         return listeners
 
 
-def _empty_result() -> Promise[list[Lease]]:
-    nothing: Promise[list[Lease]] = Promise()
+def _empty_result() -> InlineFuture[list[Lease]]:
+    nothing: InlineFuture[list[Lease]] = InlineFuture()
     nothing.set_result([])
     return nothing
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gatekeeper import Gatekeeper
-from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, Entry
+from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, LaneEntry
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.leases.tracker import HELD
@@ -293,7 +293,7 @@ class QueueLimits:
         return limiter.room_for_resumptions() if only_resumptions else limiter.room(now_ms)
 
     def _batch(
-        self, limiter: QueueLimiter, first: Entry, most: int, now_ms: int
+        self, limiter: QueueLimiter, first: LaneEntry, most: int, now_ms: int
     ) -> list[Execution]:
         """Return an admitted execution, and bind those that follow it into its batch."""
         batch, size = [first.execution], first.bytes

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.wheel import NOTHING, Tasks, Timer
 
 
@@ -77,7 +77,7 @@ class ClaimRequest:
         return max(self.share, -(-count // workers)) if self.share and workers > 1 else count
 
 
-class Listener(Promise[list[Lease]]):
+class Listener(InlineFuture[list[Lease]]):
     """One caller waiting for a claim's response."""
 
     __slots__ = ("deadline_ms", "timer")

@@ -36,7 +36,7 @@ class ProgressReports:
         """Writes in flight, which may still change the state."""
         self._next_ms = context.timers.monotonic_ms()
         self._timer: Handle | None = None
-        self._outbox: ProposalBatcher[LeaseId] = ProposalBatcher(
+        self._batcher: ProposalBatcher[LeaseId] = ProposalBatcher(
             "progress", context,
             build=self._operation, wanted=self._needs_write, ended=self._ended,
             settled=self._settled, weigh=self._weigh,
@@ -57,7 +57,7 @@ class ProgressReports:
         """Discard everything. Workers send their progress to the next leader by heartbeat."""
         if self._timer is not None:
             self._timer.cancel()
-        self._outbox.close()
+        self._batcher.close()
         self._latest.clear()
         self._reported.clear()
         self._in_flight.clear()
@@ -68,7 +68,7 @@ class ProgressReports:
         reported, self._reported = self._reported, {}
         for name in reported:
             if self._needs_write(name):
-                self._outbox.put(name)
+                self._batcher.put(name)
 
     def _needs_write(self, name: LeaseId) -> bool:
         """Whether a report must be written. If not, it is discarded."""

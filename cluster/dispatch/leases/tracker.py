@@ -299,8 +299,8 @@ class LeaseTracker:
 
     def close(self) -> None:
         """Stop expiring leases at the end of the term."""
-        for outbox in (self._expiries, self._starts, self._releases):
-            outbox.close()
+        for batcher in (self._expiries, self._starts, self._releases):
+            batcher.close()
         self.progress.close()
         self._live.clear()
         self._groups.clear()

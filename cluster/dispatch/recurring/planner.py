@@ -86,13 +86,13 @@ class Planner:
 
     def step(self, now_ms: int) -> None:
         """Plan some due jobs, then waiting jobs as far as the budget allows."""
-        turn = left = self._context.settings.plans_per_tick
+        per_tick = left = self._context.settings.plans_per_tick
         room = self._free_budget(now_ms) if self._due or self._waiting else 0
         early: list[Job] = []
         while queue := self._due or (self._waiting if room > 0 else None):
             job = next(iter(queue))
             weight = catchup.weight(job, now_ms, self._context.settings.catch_up_grace_ms)
-            if weight > left and left < turn:
+            if weight > left and left < per_tick:
                 break
             left -= weight
             del queue[job]

@@ -32,7 +32,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from timeball.cluster.raft.core.context import Networked
-from timeball.cluster.raft.core.roster import Roster
+from timeball.cluster.raft.core.member_tracker import MemberTracker
 from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
 from timeball.cluster.raft.transport.messages import (
@@ -52,7 +52,7 @@ class Host(Networked, Protocol):
 
     level: int
     state_capacity: int
-    roster: Roster
+    member_tracker: MemberTracker
     answers_clock_probes: bool
     on_aside: Callable[[str, bytes], None] | None
     history_caught_up: Callable[[], bool]
@@ -104,8 +104,8 @@ class Membership:
     @property
     def _joins(self) -> bool:
         """Whether this node knows that its cluster exists already."""
-        roster = self._engine.roster
-        return (roster.join or roster.committed.index > 0) and self._origin is None
+        member_tracker = self._engine.member_tracker
+        return (member_tracker.join or member_tracker.committed.index > 0) and self._origin is None
 
     @property
     def _origin(self) -> int | None:
@@ -133,7 +133,7 @@ class Membership:
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
         engine, standing = self._engine, self._storage.metadata.standing
-        newest = engine.roster.newest
+        newest = engine.member_tracker.newest
         if engine.name not in newest or (standing == BLANK and self._joins):
             if engine.leader is None:
                 return (
@@ -226,8 +226,12 @@ class Membership:
     def _introduce(self, *peers: str) -> None:
         engine, own = self._engine, self._storage.metadata
         accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
-        committed = engine.roster.committed
-        known = (own.added_index, committed if committed.index else None, engine.roster.in_file)
+        committed = engine.member_tracker.committed
+        known = (
+            own.added_index,
+            committed if committed.index else None,
+            engine.member_tracker.in_file,
+        )
         status = (own.incarnation, own.standing, self._founders())
         word = Introduction(engine.term, *status, *accepts, *known, self._report)
         for peer in peers:

@@ -294,8 +294,8 @@ class Changes:
         engine, members = self._engine, self._engine.members
         if not members.index:
             return
-        patience_s = engine.settings.election_min_s
-        if now - self._recent_commit[1] >= patience_s:
+        timeout_s = engine.settings.election_min_s
+        if now - self._recent_commit[1] >= timeout_s:
             self._recent_commit = (engine.commit_index, now)
         if self._requests or not self._may_change(leadership):
             return

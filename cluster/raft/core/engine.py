@@ -24,9 +24,9 @@ from timeball.cluster.raft.core.election import ElectionTimer
 from timeball.cluster.raft.core.follower import Follower
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.leader import Leadership
+from timeball.cluster.raft.core.member_tracker import MemberTracker
 from timeball.cluster.raft.core.pysyncobj_adapter import PySyncObjAdapter
 from timeball.cluster.raft.core.read_waiters import ReadWaiters
-from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.interface import StateMachine, Stats
@@ -138,13 +138,13 @@ class Engine(PySyncObjAdapter):
         self.timer = ElectionTimer(settings, rng)
         self._candidacy = Candidacy(self)
         self._follower = Follower(self)
-        self.roster = Roster(self, members, join=join)
+        self.member_tracker = MemberTracker(self, members, join=join)
         self.changes = Changes(self)
         self.membership = Membership(self)
         self.clocks = ClockMonitor(self, clocks)
         self.read_waiters = ReadWaiters(self, rng.getrandbits(48))
         self.snapshotter = Snapshotter(self)
-        self.snapshotter.take_turn_among(self.members)
+        self.snapshotter.stagger_among(self.members)
         super().__init__(name, storage, network, self._follower.receiving)
         # The commit index is volatile: beyond the snapshot, it is learned from the next leader.
         self._set_commit_index(storage.position.index)
@@ -182,7 +182,7 @@ class Engine(PySyncObjAdapter):
         self.members = members
         self._candidacy.abandon()
         self.clocks.members_changed()
-        self.snapshotter.take_turn_among(members)
+        self.snapshotter.stagger_among(members)
         if self.leadership is not None:
             self.leadership.track_members()
 
@@ -296,14 +296,14 @@ class Engine(PySyncObjAdapter):
         if self.halted is not None:
             return
         if isinstance(message, Aside):
-            if self.on_aside is not None and not self.roster.screen(peer, message):
+            if self.on_aside is not None and not self.member_tracker.screen(peer, message):
                 self.on_aside(peer, message.data)
             return
         with self.guard():
             replication = type(message) in _REPLICATION
-            if (not replication or self.roster.committed.removed) and self.roster.screen(
-                peer, message
-            ):
+            if (
+                not replication or self.member_tracker.committed.removed
+            ) and self.member_tracker.screen(peer, message):
                 return
             if not replication and self.clocks.receive(peer, message):
                 return
@@ -333,7 +333,7 @@ class Engine(PySyncObjAdapter):
     def _on_disconnected(self, peer: str) -> None:
         self._connected.discard(peer)
         self.membership.disconnected(peer)
-        self.roster.disconnected(peer)
+        self.member_tracker.disconnected(peer)
         self.clocks.disconnected(peer)
         if self.leader == peer:
             self._set_leader(None)
@@ -389,7 +389,7 @@ class Engine(PySyncObjAdapter):
             return  # an observer proposed: the running loop applies that too
         self._applying, self._held = True, False
         try:
-            limit = self.applied_index + self.settings.max_apply_per_turn
+            limit = self.applied_index + self.settings.max_apply_per_iteration
             ends = self._apply_deadline()
             while self.applied_index < min(self.commit_index, limit) and self.halted is None:
                 if self.clock() >= ends:
@@ -432,7 +432,7 @@ class Engine(PySyncObjAdapter):
             self._set_applied_index(entry.index)
         elif entry.data.startswith(MEMBERS_PREFIX):
             self._set_applied_index(entry.index)
-            self.roster.refresh()
+            self.member_tracker.refresh()
         else:
             began = self.clock()
             applied = self.machine.apply(entry.index, entry.data)
@@ -466,7 +466,7 @@ class Engine(PySyncObjAdapter):
         self.snapshotter.grown_bytes = 0
         self.stats.last_snapshot_index = index
         self.stats.snapshots_installed += 1
-        self.roster.refresh()
+        self.member_tracker.refresh()
         self._notify(lambda observer: observer.on_installed(index))
         self.read_waiters.applied()
 

@@ -15,8 +15,8 @@ from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.election import ElectionTimer
 from timeball.cluster.raft.core.journal_sync import JournalSync
+from timeball.cluster.raft.core.member_tracker import MemberTracker
 from timeball.cluster.raft.core.read_waiters import ReadWaiters
-from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
 from timeball.cluster.raft.storage.filesystem import raising_disk_full
@@ -33,7 +33,7 @@ class Host(Networked, Protocol):
     known_commit_index: int
     timer: ElectionTimer
     membership: Membership
-    roster: Roster
+    member_tracker: MemberTracker
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
@@ -111,7 +111,7 @@ class Follower:
         revision = log.changes_revision
         self._take(message)
         if log.changes_revision != revision:
-            engine.roster.refresh()
+            engine.member_tracker.refresh()
         matched = message.prev_index + len(message.entries)
         if not message.notice:
             self._acknowledge(peer, matched, message.round)

@@ -75,16 +75,16 @@ class JournalSync:
 
         This bounds the unsynced backlog, and lets the other nodes elect a leader that can write.
         """
-        patience_s = self._engine.settings.leader_fallback_s
-        if self._began_at is not None and now - self._began_at >= patience_s:
+        timeout_s = self._engine.settings.leader_fallback_s
+        if self._began_at is not None and now - self._began_at >= timeout_s:
             self._storage.wait()
 
     def _schedule(self) -> None:
         if not self.busy:
             self._scheduled = True
-            self._engine.loop.call_soon(self._turn)
+            self._engine.loop.call_soon(self._run_scheduled)
 
-    def _turn(self) -> None:
+    def _run_scheduled(self) -> None:
         self._scheduled = False
         if self._engine.halted is None:
             with self._engine.guard():
@@ -176,7 +176,7 @@ class LeaderSyncPolicy:
         elif self._fallback_timer is None:
             engine = self._engine
             self._fallback_timer = engine.loop.call_later(
-                engine.settings.sync_patience_s, self.catch_up
+                engine.settings.follower_wait_s, self.catch_up
             )
 
     def catch_up(self) -> None:

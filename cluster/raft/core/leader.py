@@ -16,10 +16,10 @@ from timeball.cluster.raft.core.clock_monitor import ClockMonitor
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.flow_control import SendWindow
 from timeball.cluster.raft.core.journal_sync import JournalSync, LeaderSyncPolicy
+from timeball.cluster.raft.core.member_tracker import MemberTracker
 from timeball.cluster.raft.core.progress import INSTALLING, REPLICATING, FollowerProgress
 from timeball.cluster.raft.core.read_index import ReadIndex
 from timeball.cluster.raft.core.read_waiters import ReadWaiters
-from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, Halted
 from timeball.cluster.raft.members import Members
@@ -43,7 +43,7 @@ class Host(Networked, Protocol):
 
     handing_over: bool
     clocks: ClockMonitor
-    roster: Roster
+    member_tracker: MemberTracker
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
@@ -82,7 +82,7 @@ class Leadership:
         """Append a change. It applies before it is sent, so a removed node never receives it."""
         engine = self._engine
         engine.storage.append(Entry(members.encode(), members.index, engine.term))
-        engine.roster.refresh()
+        engine.member_tracker.refresh()
         self._sync_policy.catch_up()
         self.broadcast()
         self.read_index.conclude()  # the round in flight may have waited for a removed node
@@ -282,8 +282,8 @@ class Leadership:
 
         def heard(peer: str) -> bool:
             linked = connected(peer)
-            patience_s = settings.leader_fallback_s if linked else settings.broken_link_max_s
-            return now - self._progress[peer].last_response < patience_s
+            timeout_s = settings.leader_fallback_s if linked else settings.broken_link_max_s
+            return now - self._progress[peer].last_response < timeout_s
 
         return self.majority(heard)
 
@@ -363,7 +363,7 @@ class Leadership:
         return member.added_index
 
     def _welcome(self, peer: str, progress: FollowerProgress) -> None:
-        """Send a joining disk the index of the change that added its node (see `roster`)."""
+        """Send a joining disk the index of the change that added its node; see `member_tracker`."""
         if not progress.votes and (added_index := self._added_index(peer)):
             self._engine.send(peer, Welcome(self._engine.term, added_index))
 

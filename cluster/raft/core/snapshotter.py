@@ -59,7 +59,7 @@ class Snapshotter:
         self._offset = 0
         engine.stats.last_snapshot_index = engine.storage.position.index
 
-    def take_turn_among(self, members: Members) -> None:
+    def stagger_among(self, members: Members) -> None:
         """Choose this node's log offset by its position among the members."""
         names, own = members.names, self._engine.name
         place = names.index(own) if own in names else 0

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol
 
 from timeball.cluster.raft.errors import DiskFull, Misconfigured
-from timeball.cluster.raft.storage.io_thread import IoThread, Writer
+from timeball.cluster.raft.storage.io_thread import DiskWriter, IoThread
 from timeball.cluster.runtime.eager_task import shielded
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -127,7 +127,7 @@ class Disk(Protocol):
     def free_bytes(self, directory: Path) -> int:
         """Return the free space, or 0 if no more files can be created."""
 
-    def writer(self) -> Writer:
+    def writer(self) -> DiskWriter:
         """Return a new writer for the journal."""
 
     async def run_in_thread(self, work: Callable[[], None]) -> None:
@@ -237,7 +237,7 @@ class RealDisk:
             return 0
         return found.f_bavail * found.f_frsize
 
-    def writer(self) -> Writer:
+    def writer(self) -> DiskWriter:
         return IoThread()
 
     async def run_in_thread(self, work: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ Ended: TypeAlias = Callable[[Exception | None], None]
 """Receives the exception that a task raised, or None on success."""
 
 
-class Writer(Protocol):
+class DiskWriter(Protocol):
     """Runs blocking disk work on behalf of one event loop."""
 
     def begin(self, work: Work, ended: Ended) -> None:
@@ -27,7 +27,7 @@ class Writer(Protocol):
 
 
 class IoThread:
-    """A `Writer` with its own thread, which starts with the first task."""
+    """A `DiskWriter` with its own thread, which starts with the first task."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[tuple[Work, Ended] | None] = SimpleQueue()

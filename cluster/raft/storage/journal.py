@@ -70,7 +70,7 @@ def segment_name(first_index: int) -> str:
     return f"{_PREFIX}{first_index:020d}"
 
 
-class Batch(NamedTuple):
+class JournalBatch(NamedTuple):
     """Entries that become durable together, and their records."""
 
     entries: list[Entry]
@@ -362,14 +362,14 @@ class Journal:
         self._last_index = entry.index
         self._last_term = entry.term
 
-    def batch(self) -> Batch:
+    def batch(self) -> JournalBatch:
         """Return the appended entries that are not durable yet."""
         entries = self._unwritten.copy()
         records = [encode_record(entry, BATCH_START) for entry in entries[:1]]
         records += [encode_record(entry, 0) for entry in entries[1:]]
-        return Batch(entries, b"".join(records))
+        return JournalBatch(entries, b"".join(records))
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         """Make the latest batch durable; another thread may `append` meanwhile.
 
         OSError stops the node. On DiskFull nothing has changed: the next batch holds it again.

@@ -22,7 +22,7 @@ from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigu
 from timeball.cluster.raft.interface import MemberStatus, StateMachine
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import Disk, Lock
-from timeball.cluster.raft.storage.journal import Batch, Journal, segment_name
+from timeball.cluster.raft.storage.journal import Journal, JournalBatch, segment_name
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.storage.metadata import BLANK, VOTER, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition, SnapshotStore
@@ -267,7 +267,7 @@ class Storage:
         self.log.shed(self.durable_index)
         return len(batch.data)
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         """Do the I/O of `sync`. May run in the I/O thread."""
         self.journal.write(batch)
         durable, metadata = self.journal.durable_index, self.metadata

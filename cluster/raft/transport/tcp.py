@@ -1,4 +1,4 @@
-"""The network of real clusters: keeps an authenticated `Connection` to each member.
+"""The network of real clusters: keeps an authenticated `PeerConnection` to each member.
 
 While two nodes have no connection, both dial with a short, jittered backoff, so one blocked
 direction does no harm. A connection carries both directions. If there are two, both nodes prefer
@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping
 from timeball.cluster.raft.config import MIN_SECRET_BYTES, RaftSettings
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.storage.metadata import foundings_agree, is_restored
-from timeball.cluster.raft.transport.connection import PING, Connection, encode
+from timeball.cluster.raft.transport.connection import PING, PeerConnection, encode
 from timeball.cluster.raft.transport.handshake import (
     NONCE_BYTES,
     VERSION,
@@ -82,9 +82,9 @@ class TcpNetwork:
         self._rng = rng
         self._receiver: Receiver | None = None
         self._server: asyncio.Server | None = None
-        self._unauthenticated: dict[Connection, None] = {}
+        self._unauthenticated: dict[PeerConnection, None] = {}
         """Connections that are still in the handshake, oldest first."""
-        self._connections: dict[str, dict[str, Connection]] = defaultdict(dict)
+        self._connections: dict[str, dict[str, PeerConnection]] = defaultdict(dict)
         """Authenticated connections by peer, then by dialler."""
         self._disconnected: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._diallers: dict[str, asyncio.Task[None]] = {}
@@ -104,7 +104,7 @@ class TcpNetwork:
         self._receiver = receiver
         host, port = self._configured[self.name]
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: Connection(self, None), host, port)
+        self._server = await loop.create_server(lambda: PeerConnection(self, None), host, port)
         self._tasks.append(loop.create_task(self._keep_alive()))
         self._dial_members()
 
@@ -114,7 +114,7 @@ class TcpNetwork:
             self._dial_members()
         for connection in self._all():
             if not connection.closed:
-                self._turns_away(connection)
+                self._rejects(connection)
 
     def _dial_members(self) -> None:
         """Dial exactly the other members. Connections to former members are left to them."""
@@ -139,7 +139,7 @@ class TcpNetwork:
             connection.abort()
         await asyncio.sleep(0)  # aborted connections are closed in the next loop iteration
 
-    def _all(self) -> list[Connection]:
+    def _all(self) -> list[PeerConnection]:
         known = [c for by_dialler in self._connections.values() for c in by_dialler.values()]
         return [*self._unauthenticated, *known]
 
@@ -152,7 +152,7 @@ class TcpNetwork:
             return False
         return True
 
-    def _preferred(self, peer: str) -> Connection | None:
+    def _preferred(self, peer: str) -> PeerConnection | None:
         by_dialler = self._connections.get(peer)
         if not by_dialler:
             return None
@@ -160,7 +160,7 @@ class TcpNetwork:
 
     # Callbacks from connections.
 
-    def admit(self, connection: Connection) -> bool:
+    def admit(self, connection: PeerConnection) -> bool:
         """Return whether a new connection may start its handshake.
 
         Outgoing connections always may. At the limit of incoming ones, the oldest is closed: a real
@@ -211,7 +211,7 @@ class TcpNetwork:
         founded_by_itself = not self._members.index and not is_restored(self._founding())
         return founded_by_itself and hello.members_changed and hello.sender not in self._members
 
-    def _turns_away(self, connection: Connection) -> bool:
+    def _rejects(self, connection: PeerConnection) -> bool:
         """Close a connection whose certificate is older than its name's removal."""
         removal = None if connection.peer is None else self._members.removal(connection.peer)
         if removal is None or not connection.certified_before(removal.at_ms):
@@ -225,8 +225,8 @@ class TcpNetwork:
             raise PeerRejected("this node's configuration has no cluster secret")
         return Transcript(self._secret, hello, challenge.nonce)
 
-    def authenticated(self, connection: Connection, peer: str) -> None:
-        if self._turns_away(connection):
+    def authenticated(self, connection: PeerConnection, peer: str) -> None:
+        if self._rejects(connection):
             return
         if not foundings_agree(self._founding(), connection.founding):
             connection.abort()
@@ -258,7 +258,7 @@ class TcpNetwork:
         if self._receiver is not None:
             self._receiver.on_receiving(peer)
 
-    def refused(self, connection: Connection, reason: str) -> None:
+    def refused(self, connection: PeerConnection, reason: str) -> None:
         self.refusals += 1
         now = self.clock()
         if now >= self._next_log_at:
@@ -277,7 +277,7 @@ class TcpNetwork:
             f" ({others} similar messages suppressed)" if others else "",
         )
 
-    def lost(self, connection: Connection) -> None:
+    def lost(self, connection: PeerConnection) -> None:
         self._unauthenticated.pop(connection, None)
         peer, dialler = connection.peer, connection.dialler
         if peer is None or dialler is None:
@@ -313,7 +313,7 @@ class TcpNetwork:
                 try:
                     # Not wait_for, which may lose a cancellation (Python 3.11).
                     async with asyncio.timeout(self.settings.handshake_timeout_s):
-                        await loop.create_connection(lambda: Connection(self, peer), host, port)
+                        await loop.create_connection(lambda: PeerConnection(self, peer), host, port)
                 except (OSError, TimeoutError) as error:
                     _logger.debug("node %s: cannot connect to node %s: %s", self.name, peer, error)
                 else:

@@ -11,7 +11,7 @@ from timeball.cluster.archive import commands, rebuild, rows
 from timeball.cluster.archive.interface import archived
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.archive.storage import database
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.search.terms import Term
 from timeball.cluster.state.model.records import JobState
 
@@ -28,8 +28,8 @@ def load(directory, version):
 def engine(tmp_path, request):
     with closing(load(tmp_path, request.param)) as db:
         incarnation = database.load_progress(db).incarnation
-    with closing(Engine()) as engine:
-        limits = commands.Limits(7 * DAY_MS, 10**9, 30)
+    with closing(StorageEngine()) as engine:
+        limits = commands.RetentionSettings(7 * DAY_MS, 10**9, 30)
         assert engine.change(commands.Open(str(tmp_path), limits, incarnation)).executions == 6
         yield engine
 

@@ -29,7 +29,7 @@ TRANSCRIPTS = [*sorted(Path(__file__).parent.glob("*.txt")), _DOCUMENTED]
 _runs = iter(range(10_000))
 
 
-class Turn(NamedTuple):
+class Exchange(NamedTuple):
     line: int
     method: str
     path: str
@@ -40,7 +40,7 @@ class Turn(NamedTuple):
     expected: str
 
 
-def read(path: Path) -> list[Turn]:
+def read(path: Path) -> list[Exchange]:
     blocks: list[tuple[str, int, list[str]]] = []
     for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
         if (
@@ -54,13 +54,13 @@ def read(path: Path) -> list[Turn]:
         if not blocks or blocks[-1][0] != mark or re.match(r"(GET|POST|PUT|PATCH|DELETE) /", text):
             blocks.append((mark, number, []))
         blocks[-1][2].append(text)
-    turns = []
+    exchanges = []
     for (_, line, sent), (_, _, answered) in zip(blocks[::2], blocks[1::2], strict=True):
         method, path_text = sent[0].split(" ", 1)
         headers, body = _parts(sent[1:])
         expected_headers, expected = _parts(answered[1:])
-        turns.append(
-            Turn(
+        exchanges.append(
+            Exchange(
                 line,
                 method,
                 path_text,
@@ -71,7 +71,7 @@ def read(path: Path) -> list[Turn]:
                 expected,
             )
         )
-    return turns
+    return exchanges
 
 
 def _parts(lines: list[str]) -> tuple[dict[str, str], str]:
@@ -120,23 +120,23 @@ class Conversation:
         self.form = form
         self.known: dict[str, Any] = {"run": f"r{next(_runs)}", "form": form}
 
-    async def replay(self, turn: Turn) -> list[str]:
+    async def replay(self, exchange: Exchange) -> list[str]:
         headers = {"Accept": f"application/{self.form}"}
         body = None
-        if turn.body:
-            value = msgspec.json.decode(fill(turn.body, self.known))
+        if exchange.body:
+            value = msgspec.json.decode(fill(exchange.body, self.known))
             packed = self.form == "msgpack"
             body = msgspec.msgpack.encode(value) if packed else msgspec.json.encode(value)
             headers["Content-Type"] = f"application/{self.form}"
-        headers.update({name: fill(value, self.known) for name, value in turn.headers.items()})
-        url = self.url + fill(turn.path, self.known)
-        async with self.session.request(turn.method, url, data=body, headers=headers) as answer:
+        headers.update({name: fill(value, self.known) for name, value in exchange.headers.items()})
+        url = self.url + fill(exchange.path, self.known)
+        async with self.session.request(exchange.method, url, data=body, headers=headers) as answer:
             raw = await answer.read()
-        found = [] if answer.status == turn.status else [f"status {answer.status}: {raw!r}"]
-        if turn.expected:
-            wanted = msgspec.json.decode(turn.expected)
+        found = [] if answer.status == exchange.status else [f"status {answer.status}: {raw!r}"]
+        if exchange.expected:
+            wanted = msgspec.json.decode(exchange.expected)
             found += match(wanted, self._decode(answer.content_type, raw), self.known, "")
-        for name, value in turn.expected_headers.items():
+        for name, value in exchange.expected_headers.items():
             found += match(value, answer.headers.get(name), self.known, name)
         return found
 
@@ -163,13 +163,13 @@ async def test_recorded_http_transcript_replays_with_the_same_responses(
     url = shared_cluster.url(leader if asked == "leader" else follower)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as session:
         conversation = Conversation(session, url, form)
-        for turn in read(path):
-            fresh = "min_index=" in turn.path or "consistency=" in turn.path
-            if turn.method == "GET" and asked == "follower" and not fresh:
+        for exchange in read(path):
+            fresh = "min_index=" in exchange.path or "consistency=" in exchange.path
+            if exchange.method == "GET" and asked == "follower" and not fresh:
                 # A follower responds from its own state: let it apply the write first.
                 await shared_cluster.caught_up([follower])
-            differences = await conversation.replay(turn)
-            assert not differences, f"{path.name}:{turn.line}: " + "; ".join(differences)
+            differences = await conversation.replay(exchange)
+            assert not differences, f"{path.name}:{exchange.line}: " + "; ".join(differences)
 
 
 def test_transcript_files_are_found() -> None:

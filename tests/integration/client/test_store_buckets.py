@@ -15,7 +15,7 @@ from support.object_stores import KEY, SECRET, FaultyProxy, S3Store, objects_in
 from timeball.client import Client, SyncClient, Unavailable
 from timeball.client.messages import StoreInfo, UnusedValues
 from timeball.client.store import access, copies
-from timeball.client.store.access import Limits
+from timeball.client.store.access import GiveUpPolicy
 from timeball.client.store.objects import Store
 from timeball.client.store.sweep import Sweep
 
@@ -50,7 +50,7 @@ def proxy(server):
         yield proxy
 
 
-def access_to(url, limits=Limits(each_ms=60_000)):  # noqa: B008
+def access_to(url, limits=GiveUpPolicy(each_ms=60_000)):  # noqa: B008
     return Client("http://127.0.0.1:1")._access(Store(url), limits)
 
 
@@ -63,7 +63,7 @@ async def upload(store, value):
 async def sweep(store, days, unwritten=None):
     info = StoreInfo(cluster=CLUSTER, now_ms=days * DAY_MS)
     one = Sweep(store, info, {} if unwritten is None else unwritten)
-    await one.take_turn(1)
+    await one.begin_pass(1)
     while prefixes := await one.next_prefixes():
         await one.apply(UnusedValues(prefixes=prefixes, cluster=CLUSTER, now_ms=info.now_ms))
     return one.result
@@ -93,7 +93,7 @@ async def test_an_enqueue_ends_at_its_time_limit_although_the_bucket_never_respo
 @pytest.mark.parametrize("method", ["PUT", "GET"])
 async def test_a_stalled_request_is_logged_and_tried_again(proxy, monkeypatch, caplog, method):
     monkeypatch.setattr(access, "STALL_MS", 300)
-    store, stalls = access_to(proxy.url, Limits()), iter(["stall"])
+    store, stalls = access_to(proxy.url, GiveUpPolicy()), iter(["stall"])
     proxy.fault = lambda sent, _: next(stalls, None) if sent == method else None
     async with asyncio.timeout(20):
         assert await copies.read(store, await upload(store, LARGE)) == LARGE
@@ -102,7 +102,7 @@ async def test_a_stalled_request_is_logged_and_tried_again(proxy, monkeypatch, c
 
 async def test_slow_transfers_go_on(proxy, monkeypatch):
     monkeypatch.setattr(access, "STALL_MS", 2_000)
-    store, downloads = access_to(proxy.url, Limits()), []
+    store, downloads = access_to(proxy.url, GiveUpPolicy()), []
     proxy.fault = lambda method, _: "slow" if method == "PUT" else None
     async with asyncio.timeout(30):
         await upload(store, LARGE)

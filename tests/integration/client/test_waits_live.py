@@ -12,7 +12,7 @@ from timeball.client import Client, SyncClient, Worker, current_client, current_
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-PATIENCE = timedelta(seconds=20)
+MAX_WAIT = timedelta(seconds=20)
 BRIEFLY = timedelta(milliseconds=200)
 
 
@@ -71,7 +71,7 @@ async def test_reader_with_a_time_limit_raises_and_can_go_on(shared_cluster):
             await anext(aiter(job.stream("out", after=reader.position, wait=BRIEFLY)))
         await asyncio.to_thread(read_blocking, job.id)
         await job.send_message("go on")
-        assert [x async for x in job.stream("out", after=reader.position, wait=PATIENCE)] == []
+        assert [x async for x in job.stream("out", after=reader.position, wait=MAX_WAIT)] == []
         assert [x async for x in job.stream("out", wait=timedelta(0))] == ["word"]
 
 
@@ -84,7 +84,7 @@ async def test_cancel_ends_a_wait_of_a_plain_task_and_its_clean_up_works(shared_
         await asyncio.sleep(0.2)  # a wait that begins after the cancel only takes longer
         await job.cancel()
         with pytest.raises(TaskFailed, match="cancelled"):
-            await job.result(wait=PATIENCE)
+            await job.result(wait=MAX_WAIT)
         found = client.search_executions(idempotency_key=job.id, state="any", consistency="strong")
         cleaned_up = [(await client.job(each.job_id)).payload async for each in found]
         assert "ExecutionCancelled" in str(cleaned_up)
@@ -94,4 +94,4 @@ async def test_cancel_ends_a_wait_of_a_plain_task_and_its_clean_up_works(shared_
 async def test_soft_timeout_ends_a_wait_of_a_plain_task(shared_cluster, limited):
     async with working(shared_cluster, limited) as client:
         job = await limited.submit(client)
-        assert await job.result(wait=PATIENCE) == "scheduled"
+        assert await job.result(wait=MAX_WAIT) == "scheduled"

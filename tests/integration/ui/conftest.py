@@ -11,9 +11,9 @@ from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 AXE = Path(__file__).parents[3] / "node_modules" / "axe-core" / "axe.min.js"
-PATIENCE_MS = 30_000
+TIMEOUT_MS = 30_000
 
-expect.set_options(timeout=PATIENCE_MS)
+expect.set_options(timeout=TIMEOUT_MS)
 
 
 class Tab:
@@ -100,7 +100,7 @@ async def open_tab(browser):
 
     async def open_tab(base, key=None, **options):
         context = await browser.new_context(ignore_https_errors=True, timezone_id="UTC", **options)
-        context.set_default_timeout(PATIENCE_MS)
+        context.set_default_timeout(TIMEOUT_MS)
         tabs.append(tab := Tab(await context.new_page(), base))
         await tab.page.goto(f"{base}/")
         if key is not None:

@@ -197,7 +197,7 @@ RULES = (
         "auth-revoked-claim-keeps-lease",
         "Leases granted to a revoked key are released.",
         f"{TASK}.resume",
-        "deferred.promise.abandon()",
+        "deferred.future.abandon()",
         "pass",
         DELIVERY,
     ),

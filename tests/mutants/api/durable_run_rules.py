@@ -4,9 +4,9 @@ from mutants.mutant import Mutant
 
 CALL_RUNNER = "client/durable/methods/call_runner.py::CallRunner"
 WAITS = "client/durable/replay/waits.py::Waits"
-NAMES = "client/durable/record/names.py::Names.number"
+NAMES = "client/durable/record/names.py::UsedNames.number"
 INTERRUPTIONS = "client/durable/replay/interruptions.py::Interruptions"
-CHANGES = "client/durable/record/names.py::Changes"
+CHANGES = "client/durable/record/names.py::CodeChanges"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
@@ -189,7 +189,7 @@ RULES = (
     Mutant(
         "replay-waits-for-the-order-past-a-time-limit",
         "A replay gives up on a recorded outcome before a time limit expires.",
-        "client/durable/replay/sequencer.py::Turns.patience_s",
+        "client/durable/replay/sequencer.py::Sequencer.max_wait_s",
         "limit_s / 2",
         "math.inf",
         ["test_a_replay_gives_up_on_a_removed_call_before_a_time_limit"],
@@ -228,9 +228,9 @@ RULES = (
     ),
     Mutant(
         "branch-cancels-a-block-before-its-replay",
-        "No outcome gets its turn while a replay refreshes the deadline of a block.",
+        "No outcome is released while a replay refreshes the deadline of a block.",
         "client/durable/replay/time_limits.py::TimeLimits.enter",
-        "nullcontext() if blocking else self.waits.turns.paused()",
+        "nullcontext() if blocking else self.waits.sequencer.paused()",
         "nullcontext()",
         ["test_a_block_replays_its_calls_before_another_branch_cancels_it"],
     ),
@@ -293,7 +293,7 @@ RULES = (
     Mutant(
         "first-checkpoint-skips-the-cleanup",
         "A task that is cancelled in its first checkpoint still cleans up.",
-        "client/durable/replay/interruptions.py::Cleanup.store_interrupted",
+        "client/durable/replay/interruptions.py::CleanupPoint.store_interrupted",
         "not self._table.stored",
         "False",
         ["test_an_async_checkpoint_stops_at_once_and_the_cleanup_runs"],
@@ -389,7 +389,7 @@ RULES = (
     Mutant(
         "slow-replay-never-cleans-up",
         "A replay that is too slow is cancelled while there is time to clean up.",
-        "client/durable/replay/interruptions.py::Cleanup.cancel_early",
+        "client/durable/replay/interruptions.py::CleanupPoint.cancel_early",
         "task.cancel(WHY)",
         "pass",
         ["test_a_plain_sleep_does_not_keep_a_replay_from_cleaning_up"],
@@ -397,7 +397,7 @@ RULES = (
     Mutant(
         "slow-replay-interrupts-its-cleanup",
         "A replay that is in a `finally` block is not cancelled for being slow.",
-        "client/durable/replay/interruptions.py::Cleanup.cancel_early",
+        "client/durable/replay/interruptions.py::CleanupPoint.cancel_early",
         " or self._allowed",
         "",
         ["test_a_slow_replay_gets_to_its_place_and_a_slow_finally_block_finishes"],

@@ -18,15 +18,15 @@ RULES = (
         ["test_incomplete_requests_are_refused_with_503_beyond_the_limit"],
     ),
     Mutant(
-        "stalled-reader-keeps-its-turn",
+        "stalled-reader-keeps-its-buffer",
         "A stalled reader is dropped when others wait for its memory.",
-        "cluster/http/buffers.py::BufferPool._give_turns",
+        "cluster/http/buffers.py::BufferPool._admit_waiting",
         "self._drop(stalled)",
         "break",
         ["test_large_reads_wait_for_slow_readers_to_be_dropped_and_small_ones_do_not"],
     ),
     Mutant(
-        "write-waits-for-a-turn",
+        "write-waits-for-the-pool",
         "A write is never repeated to save the memory of its response.",
         "cluster/api/pipeline/app.py::RequestTask._reserve",
         " or self._route.write",
@@ -42,12 +42,12 @@ RULES = (
         ["test_write_is_never_repeated_and_its_dropped_response_is_reported_undelivered"],
     ),
     Mutant(
-        "disconnect-keeps-the-promise",
-        "A client disconnect abandons the promise that its request waits for.",
+        "disconnect-keeps-the-future",
+        "A client disconnect abandons the future that its request waits for.",
         f"{APP}::RequestTask.cancel",
-        "deferred.promise.abandon()",
+        "deferred.future.abandon()",
         "pass",
-        ["test_disconnect_before_a_deferred_response_abandons_its_promise"],
+        ["test_disconnect_before_a_deferred_response_abandons_its_future"],
     ),
     Mutant(
         "unsent-response-counts-as-delivered",
@@ -71,7 +71,7 @@ RULES = (
         f"{APP}::RequestTask.resume",
         "self._run(unfinished)",
         "pass",
-        ["test_failed_promise_becomes_an_error_response_or_is_forwarded"],
+        ["test_failed_future_becomes_an_error_response_or_is_forwarded"],
     ),
     Mutant(
         "sliced-response-keeps-leases",
@@ -261,7 +261,7 @@ RULES = (
     Mutant(
         "disconnect-cancels-a-write",
         "A fully received write is committed even if its client disconnects.",
-        "cluster/runtime/inline_future.py::Promise.abandon",
+        "cluster/runtime/inline_future.py::InlineFuture.abandon",
         "self._watcher = None",
         "self._watcher, self._done = None, True",
         ["test_abandoned_proposal_is_still_written"],

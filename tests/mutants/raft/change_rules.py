@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 BOOTSTRAP = "cluster/raft/core/bootstrap.py::Membership"
 CHANGES = "cluster/raft/core/changes.py::Changes"
 LEADER = "cluster/raft/core/leader.py::Leadership"
-ROSTER = "cluster/raft/core/roster.py::Roster"
+MEMBER_TRACKER = "cluster/raft/core/member_tracker.py::MemberTracker"
 STORAGE = "cluster/raft/storage/storage.py::Storage"
 TCP = "cluster/raft/transport/tcp.py::TcpNetwork"
 
@@ -151,7 +151,7 @@ RULES = (
         "change-applies-at-its-commit",
         "A leader counts by a change as soon as it has appended it.",
         f"{LEADER}.change_members",
-        "engine.roster.refresh()",
+        "engine.member_tracker.refresh()",
         "pass",
         [STOPS],
     ),
@@ -159,7 +159,7 @@ RULES = (
         "follower-ignores-uncommitted-changes",
         "A follower counts by the latest change in its log, committed or not.",
         "cluster/raft/core/follower.py::Follower._on_append",
-        "engine.roster.refresh()",
+        "engine.member_tracker.refresh()",
         "pass",
         [TRUNCATED],
     ),
@@ -174,7 +174,7 @@ RULES = (
     Mutant(
         "uncommitted-removal-counts",
         "Only a committed removal turns a node away.",
-        f"{ROSTER}.refresh",
+        f"{MEMBER_TRACKER}.refresh",
         "latest.index - 1",
         "latest.index",
         [TRUNCATED],
@@ -222,7 +222,7 @@ RULES = (
     Mutant(
         "removed-node-is-heard",
         "The messages of a removed node are dropped.",
-        f"{ROSTER}.screen",
+        f"{MEMBER_TRACKER}.screen",
         "bool(self.committed.removed) and",
         "False and",
         ["test_removed_node_cannot_disturb_the_others"],
@@ -230,7 +230,7 @@ RULES = (
     Mutant(
         "removed-node-is-not-notified",
         "A removed node that returns is notified.",
-        f"{ROSTER}._turns_away",
+        f"{MEMBER_TRACKER}._rejects",
         "self._engine.send(peer, RemovalNotice(0, removal.index, added_again))",
         "pass",
         ["test_removed_node_that_returns_learns_of_it_from_any_member"],
@@ -238,7 +238,7 @@ RULES = (
     Mutant(
         "removed-node-starts-again",
         "A node stores its removal.",
-        f"{ROSTER}._on_notice",
+        f"{MEMBER_TRACKER}._on_notice",
         "engine.storage.save_removal()",
         "pass",
         [STOPS],
@@ -246,7 +246,7 @@ RULES = (
     Mutant(
         "old-disk-serves-a-new-member",
         "A voter's disk from before a removal is turned away when its name is added again.",
-        f"{ROSTER}._turns_away",
+        f"{MEMBER_TRACKER}._rejects",
         " and seen is not None and seen.standing != VOTER",
         "",
         [ADDED_AGAIN],
@@ -254,7 +254,7 @@ RULES = (
     Mutant(
         "earlier-removal-stops-a-new-member",
         "A removal applies only to a disk that was added before it.",
-        f"{ROSTER}._on_notice",
+        f"{MEMBER_TRACKER}._on_notice",
         "own.added_index > notice.index",
         "False",
         [ADDED_AGAIN],
@@ -319,7 +319,7 @@ RULES = (
         "node-that-heard-of-a-change-bootstraps",
         "An empty node that has heard of a change of the members starts no cluster.",
         f"{BOOTSTRAP}._joins",
-        " or roster.committed.index > 0",
+        " or member_tracker.committed.index > 0",
         "",
         ["test_emptied_first_node_that_only_a_joining_node_reaches_starts_no_second_cluster"],
     ),

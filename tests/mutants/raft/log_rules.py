@@ -116,7 +116,7 @@ RULES = (
         ["test_leader_reads_a_bounded_part_of_the_journal_per_loop_iteration"],
     ),
     Mutant(
-        "many-reads-in-a-turn",
+        "many-reads-in-an-iteration",
         "One part of the journal is read per loop iteration for a lagging follower.",
         f"{LEADING}::Leadership._replicate",
         "if not in_memory:",

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 HANDSHAKE = "cluster/raft/transport/handshake.py"
-CONNECTION = "cluster/raft/transport/connection.py::Connection"
+CONNECTION = "cluster/raft/transport/connection.py::PeerConnection"
 TRANSPORT = "cluster/raft/transport/tcp.py"
 
 RULES = (

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 CREDENTIALS = "cluster/tls/credentials.py"
-CONNECTION = "cluster/raft/transport/connection.py::Connection"
+CONNECTION = "cluster/raft/transport/connection.py::PeerConnection"
 IDENTITY = "cluster/tls/identity.py::identity_mismatch"
 INVALID_FILES = "test_invalid_tls_files_prevent_a_start_and_never_replace_valid_ones"
 
@@ -68,7 +68,7 @@ RULES = (
         "certificate-of-a-removed-node-admits-its-successor",
         "When a removed name is added again, its earlier certificate stays refused.",
         "cluster/raft/transport/tcp.py::TcpNetwork.authenticated",
-        "if self._turns_away(connection):",
+        "if self._rejects(connection):",
         "if False:",
         ["test_certificate_from_before_a_removal_is_refused_when_the_name_returns"],
     ),

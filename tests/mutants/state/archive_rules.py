@@ -6,7 +6,7 @@ FEED = "cluster/archive/feed.py::Feed"
 GAPS = "cluster/archive/gaps.py::GapFiller"
 RETENTION = "cluster/archive/storage/retention.py::Retention"
 SERVICE = "cluster/archive/service.py::ArchiveService"
-WRITER = "cluster/archive/storage/writer.py::Writer"
+WRITER = "cluster/archive/storage/writer.py::ArchiveWriter"
 FLOOD = "test_archive_keeps_the_last_30_runs_of_a_nightly_job_despite_a_flood_of_others"
 
 RULES = (
@@ -189,7 +189,7 @@ RULES = (
     Mutant(
         "short-full-disk-costs-dead-letters",
         "Dead letters are deleted for disk space only when the disk stays full.",
-        "cluster/archive/storage/disk.py::Disk._new_plan",
+        "cluster/archive/storage/disk.py::ArchiveDisk._new_plan",
         "_WRITING in lasting",
         "_WRITING in below",
         ["test_low_disk_evicts_dead_letters_last_with_a_warning_and_restores_them"],

@@ -26,7 +26,7 @@ RULES = (
     Mutant(
         "stream-resumes-at-an-entry",
         "A stream resumes right after an event, even in the middle of an entry.",
-        f"{HISTORY}::Reader.__init__",
+        f"{HISTORY}::EventReader.__init__",
         "if batch is not None and batch.entry == position.entry:",
         "if False:",
         ["test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry"],

@@ -50,12 +50,12 @@ RULES = (
         ["test_the_loop_runs_several_times_between_long_steps"],
     ),
     Mutant(
-        "large-create-skips-its-turn",
+        "large-create-skips-the-time-slice",
         "A large job waits for a time slice before it is decoded.",
         "cluster/api/endpoints/jobs.py::create_job",
         "if is_small else",
         "if True else",
-        ["test_large_single_create_waits_for_its_turn"],
+        ["test_large_single_create_waits_for_a_time_slice"],
     ),
     Mutant(
         "new-work-beyond-the-budget",

@@ -53,7 +53,7 @@ RULES = (
     Mutant(
         "notify-about-own-queue",
         "A queue in which only notifications wait is not reported as stuck.",
-        "cluster/background/observer.py::Observer._queues",
+        "cluster/background/conditions.py::ConditionObserver._queues",
         "own[name]",
         "Counter()",
         PILE,
@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "notify-before-workers-are-known",
         "A new leader judges no queue before it has heard from the workers.",
-        "cluster/background/observer.py::Observer.observe",
+        "cluster/background/conditions.py::ConditionObserver.observe",
         ">= WORKERS_KNOWN_MS",
         ">= 0",
         ["test_new_leader_neither_raises_nor_clears_a_stuck_queue_falsely"],

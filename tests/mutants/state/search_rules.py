@@ -22,7 +22,7 @@ RULES = (
     Mutant(
         "archive-search-ignores-declarations",
         "A search of the archive does not match an argument that was declared sensitive later.",
-        "cluster/archive/storage/reader.py::Reader._scan",
+        "cluster/archive/storage/reader.py::ArchiveReader._scan",
         "wanted.sensitive",
         "{}",
         ["test_search_does_not_match_an_argument_that_is_declared_sensitive_later"],

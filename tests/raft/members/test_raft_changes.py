@@ -108,7 +108,9 @@ async def test_new_member_is_promoted_only_with_its_log_its_history_and_the_feat
     assert waiting_for(cluster, "b") == "log"
     assert cluster.leader.consensus.members.voters == ["a"]
     cluster.wire.tap = None
-    await cluster.wait(lambda: cluster["b"].consensus._engine.roster.committed.voters == ["a", "b"])
+    await cluster.wait(
+        lambda: cluster["b"].consensus._engine.member_tracker.committed.voters == ["a", "b"]
+    )
 
 
 @virtual
@@ -248,7 +250,7 @@ async def leave_uncommitted_removal(cluster):
     cluster.wire.tap = lambda sender, _to, message: sender != old.name or not changes_in(message)
     change = old.consensus.remove_member(target.name)
     await cluster.wait(lambda: target.name not in old.consensus.members)
-    assert target.name in old.consensus._engine.roster.committed
+    assert target.name in old.consensus._engine.member_tracker.committed
     cluster.isolate(old.name)
     with pytest.raises(OutcomeUnknown):
         await change
@@ -330,7 +332,7 @@ async def test_repeated_changes_write_nothing_and_impossible_ones_are_refused():
         lambda: leader.remove_member("d"),
     ):
         members = await change()
-        assert await change() == members == leader._engine.roster.committed
+        assert await change() == members == leader._engine.member_tracker.committed
         assert leader.last_index == members.index
     await leader.add_member("d", ("d", 1), "d:2")
     for change, error, reason in (

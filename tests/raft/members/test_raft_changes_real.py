@@ -66,7 +66,9 @@ class Nodes:
     async def add(self, name, file):
         await self.change("add_member", name, self.addresses[name], "")
         node = await self.start(name, file)
-        await until(lambda: node.members.index and name in node._engine.roster.committed.voters)
+        await until(
+            lambda: node.members.index and name in node._engine.member_tracker.committed.voters
+        )
 
 
 @pytest.fixture

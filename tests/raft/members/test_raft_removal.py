@@ -81,7 +81,9 @@ async def test_name_is_added_again_and_only_its_old_disk_is_turned_away():
     await asyncio.sleep(2)
     assert new.consensus.halted is None, "it was started early, and waits"
     await cluster.leader.consensus.add_member(new.name, (new.name, 1), "")
-    await cluster.wait(lambda: new.name in cluster.leader.consensus._engine.roster.committed.voters)
+    await cluster.wait(
+        lambda: new.name in cluster.leader.consensus._engine.member_tracker.committed.voters
+    )
     await cluster.propose(b"two")
     late = RemovalNotice(0, new.consensus.members.removal(new.name).index, added_again=False)
     new.endpoint.receiver.on_message(cluster.leader.name, late)
@@ -211,7 +213,9 @@ async def test_new_member_whose_disk_is_emptied_is_not_promoted_before_its_admis
     await asyncio.sleep(2)
     assert "d" not in cluster.leader.consensus.members.voters
     cluster.wire.tap = None
-    await cluster.wait(lambda: "d" in cluster.leader.consensus._engine.roster.committed.voters)
+    await cluster.wait(
+        lambda: "d" in cluster.leader.consensus._engine.member_tracker.committed.voters
+    )
 
 
 @virtual

@@ -406,7 +406,7 @@ async def test_stopping_a_node_cancels_the_snapshot_in_progress():
 
 @virtual
 async def test_stopped_node_applies_no_backlog_and_starts_no_snapshot():
-    puppet = await Puppet.start(snapshot_entries=20, max_apply_per_turn=1)
+    puppet = await Puppet.start(snapshot_entries=20, max_apply_per_iteration=1)
     puppet.follow(*[(1, b"%d" % n) for n in range(30)])
     await puppet.settle()
     puppet.follow(prev=(30, 1), commit=30)

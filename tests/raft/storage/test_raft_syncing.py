@@ -43,7 +43,7 @@ class Busy:
 async def test_entries_commit_without_a_leader_sync_while_followers_keep_up():
     leader = await Busy.start()
     index = await leader.write(held_by="bc")
-    await asyncio.sleep(2 * leader.settings.sync_patience_s)
+    await asyncio.sleep(2 * leader.settings.follower_wait_s)
     assert (leader.engine.applied_index, leader.durable) == (index, index - 1)
     await asyncio.sleep(leader.settings.sync_every_s + leader.settings.tick_s)
     assert leader.durable == index
@@ -84,7 +84,7 @@ async def test_leader_syncs_every_entry_until_a_lagging_follower_catches_up():
     leader = await Busy.start()
     index = await leader.write(held_by="b")
     assert leader.engine.commit_index < index, "one durable copy is no majority"
-    await asyncio.sleep(1.1 * leader.settings.sync_patience_s)
+    await asyncio.sleep(1.1 * leader.settings.follower_wait_s)
     assert leader.engine.commit_index == leader.durable == index
     assert await leader.write(held_by="b") == leader.engine.commit_index
     assert await leader.write(held_by="bc") == leader.durable
@@ -145,7 +145,7 @@ async def test_no_snapshot_covers_entries_that_a_full_disk_kept_out_of_the_journ
 
 @virtual
 async def test_entries_the_leader_never_synced_survive_a_power_cut_and_a_lost_follower():
-    cluster = await Cluster(sync_every_s=60.0, sync_patience_s=60.0).start()
+    cluster = await Cluster(sync_every_s=60.0, follower_wait_s=60.0).start()
     leader = await cluster.elected()
     await cluster.settled(await cluster.propose(b"first"))
     leader.engine.append(b"busy")

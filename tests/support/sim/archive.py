@@ -16,7 +16,7 @@ from unittest import mock
 from timeball.cluster.archive import commands, feed, service
 from timeball.cluster.archive.commands import Failure, Reply, Summary
 from timeball.cluster.archive.storage import database
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 
 if TYPE_CHECKING:
     from support.sim.disk import FaultyDisk
@@ -84,7 +84,7 @@ class SimLink:
         self._archive = archive
         self._disk = disk
         self._violated = violated
-        self._engine = Engine()
+        self._engine = StorageEngine()
 
     async def connect(self) -> None:
         return

@@ -8,7 +8,7 @@ import msgspec
 
 from timeball.cluster.config import schema
 
-_MEMORY, _ARCHIVE = schema.Limits(), schema.Archive()
+_MEMORY, _ARCHIVE = schema.LimitsSection(), schema.Archive()
 QUOTA_QUEUES = ("even", "odd", "kept", "steps-1", "durable", "debounced", "relayed", "shared-1")
 """The queues that may get a quota."""
 
@@ -54,10 +54,10 @@ class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
     def _differs(self, *names: str) -> bool:
         return any(getattr(self, name) != getattr(_MEMORY, name) for name in names)
 
-    def of_state(self) -> schema.Limits:
+    def of_state(self) -> schema.LimitsSection:
         """Return the `[limits]` of the nodes."""
         shared = {*self.__struct_fields__} & {*_MEMORY.__struct_fields__}
-        return schema.Limits(**{name: getattr(self, name) for name in shared})
+        return schema.LimitsSection(**{name: getattr(self, name) for name in shared})
 
     def of_archive(self) -> schema.Archive:
         """Return the `[archive]` of the nodes."""

@@ -74,7 +74,7 @@ class Process:
             self._stopped_for_s += self._loop.time() - self._stopped_at_s
             self._loop.run_held(self._held)
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         """End a stall. The remaining steps of the stalled callback run first."""
         self._held.extendleft(reversed(self._rest))
         self._rest.clear()
@@ -255,7 +255,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         ends, self._ahead = self._now + self._ahead, 0.0
         if owner is not None and owner.alive:
             owner.stop()
-            self.call_at_for(None, ends, owner.end_turn)
+            self.call_at_for(None, ends, owner.end_iteration)
 
     def _advance(self) -> None:
         timers = self._timers

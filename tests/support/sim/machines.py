@@ -184,7 +184,7 @@ class MembersWitness(Observer):
         return self._place.node.group.consensus._engine
 
     def on_members(self, members: Members) -> None:
-        committed = self._engine.roster.committed
+        committed = self._engine.member_tracker.committed
         self._report(self._machines.on_members, self._place.name, members, committed)
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:

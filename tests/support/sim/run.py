@@ -452,7 +452,7 @@ class Simulation:
         auditor = self._auditor
         auditor._node = name
         path = "/v1/cluster" + ("?digest=true" if digest else "")
-        view = await auditor.ask("GET", path, kind=messages.ClusterView, patience_s=0.0)
+        view = await auditor.ask("GET", path, kind=messages.ClusterView, retry_for_s=0.0)
         return view if isinstance(view, messages.ClusterView) else None
 
     async def _read_final_state(self) -> FinalState | None:

@@ -18,7 +18,7 @@ from unittest import mock
 
 from timeball.client.api import stored_values
 from timeball.client.store import copies
-from timeball.client.store.access import Attempt, StoreAccess
+from timeball.client.store.access import StoreAccess, StoreAttempt
 from timeball.client.worker import store_watch
 
 KEEP_MS = 10_000
@@ -46,7 +46,7 @@ class SimStore:
         self._counts = counts
         self._on_delete = on_delete
 
-    def start(self, attempt: Attempt) -> None:
+    def start(self, attempt: StoreAttempt) -> None:
         """A request that is on its way takes effect even if its caller has given up."""
         loop, rng, condition = asyncio.get_running_loop(), self._rng, self.condition
         delay_s = rng.uniform(0.001, 7.0 if condition == "slow" else 0.02)
@@ -59,7 +59,7 @@ class SimStore:
         else:
             loop.call_later(delay_s, self._perform, attempt, condition == "flaky")
 
-    def _perform(self, attempt: Attempt, may_lose_response: bool) -> None:
+    def _perform(self, attempt: StoreAttempt, may_lose_response: bool) -> None:
         try:
             result = attempt._work(attempt)
             if may_lose_response and self._rng.random() < 0.2:

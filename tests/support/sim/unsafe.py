@@ -32,7 +32,7 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
 from timeball.cluster.raft.core import candidate, follower, leader, progress
 from timeball.cluster.raft.storage import storage
-from timeball.cluster.raft.storage.journal import Batch, Journal
+from timeball.cluster.raft.storage.journal import Journal, JournalBatch
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.search import pending
@@ -54,7 +54,7 @@ def _acks_before_sync() -> list[Patch]:
 
     honest = Journal.write
 
-    def write(self: Journal, batch: Batch) -> None:
+    def write(self: Journal, batch: JournalBatch) -> None:
         with mock.patch.object(AgeingFile, "sync", _nothing):
             honest(self, batch)
 

@@ -48,7 +48,7 @@ class Place:
         await self.links.close()
         for writer in self.dialled:
             writer.transport.abort()
-        await asyncio.sleep(0)  # aborted connections are closed in the loop's next turn
+        await asyncio.sleep(0)  # aborted connections are closed in the loop's next iteration
 
 
 @pytest_asyncio.fixture
@@ -72,7 +72,7 @@ async def closed(reader: asyncio.StreamReader) -> bool:
         return True
 
 
-async def turns(count: int = 200) -> None:
+async def run_loop(count: int = 200) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -106,7 +106,7 @@ async def test_proxy_holds_traffic_in_one_direction_and_delivers_it_when_unblock
     writer.write(b"2")
     await place.echo.heard.wait()  # the other way is open
     answer = asyncio.ensure_future(reader.readexactly(1))
-    await turns()
+    await run_loop()
     assert not answer.done()
     place.links.clear()
     assert await answer == b"2"
@@ -122,7 +122,7 @@ async def test_blocked_proxy_direction_forwards_neither_connects_nor_closes(
     place.links.set_rule([("a", "b")], SILENT)
     _, other = await place.dial()
     writer.close()
-    await turns()
+    await run_loop()
     assert place.echo.visitors == 1
     assert bytes(place.echo.got) == b"1"
     place.links.clear()
@@ -181,7 +181,7 @@ async def test_proxy_delay_preserves_the_order_of_data(place: Place) -> None:
     sent = bytes(range(100))
     for byte in sent:
         writer.write(bytes([byte]))
-        await turns(3)
+        await run_loop(3)
     assert await reader.readexactly(len(sent)) == sent
     writer.close()
 

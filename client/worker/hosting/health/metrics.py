@@ -30,7 +30,7 @@ class TaskCounts(msgspec.Struct, array_like=True):
     total_s: float = 0.0
 
 
-class Counters(msgspec.Struct):
+class ProcessCounters(msgspec.Struct):
     """What a process has counted since its last report, or the sum of all reports."""
 
     queues: dict[str, dict[str, TaskCounts]] = {}
@@ -54,7 +54,7 @@ class Counters(msgspec.Struct):
     def count_restart(self, reason: str, count: int = 1) -> None:
         self.restarts[reason] = self.restarts.get(reason, 0) + count
 
-    def add(self, other: Counters) -> None:
+    def add(self, other: ProcessCounters) -> None:
         for queue, task, more in other._tasks():
             counts = self.of(queue, task)
             counts.outcomes = [a + b for a, b in zip(counts.outcomes, more.outcomes, strict=False)]

@@ -12,7 +12,7 @@ import msgspec
 
 from timeball.client.handlers.outcomes import is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
-from timeball.client.worker.hosting.health.metrics import OTHER, Counters
+from timeball.client.worker.hosting.health.metrics import OTHER, ProcessCounters
 from timeball.client.worker.lease import Lease, Outcome
 from timeball.client.worker.session import Session
 from timeball.client.worker.shared import QueueOptions
@@ -26,24 +26,24 @@ _CONTACT_MS = 3_000
 """How often the cluster is contacted, and how long it may take: longer than an election."""
 
 
-class Condition(NamedTuple):
+class ProcessCondition(NamedTuple):
     """Why a process cannot do work, or "" if it can. It is not `live` if a restart would help."""
 
     problem: str = ""
     live: bool = True
 
 
-STARTING = Condition("starting")
-DRAINING = Condition("draining")
+STARTING = ProcessCondition("starting")
+DRAINING = ProcessCondition("draining")
 
 
 class Report(msgspec.Struct):
     """The state of one process, and what it has counted since its last report."""
 
-    condition: Condition = STARTING
+    condition: ProcessCondition = STARTING
     slots: dict[str, tuple[int, int]] = {}
     """The busy slots and the capacity of each queue."""
-    counters: Counters = msgspec.field(default_factory=Counters)
+    counters: ProcessCounters = msgspec.field(default_factory=ProcessCounters)
 
 
 class Probe:
@@ -52,7 +52,7 @@ class Probe:
     def __init__(self) -> None:
         self._session: Session | None = None
         self._tasks: dict[str, frozenset[str]] = {}
-        self._counters = Counters()
+        self._counters = ProcessCounters()
         self._lock = threading.Lock()
         self._beat_s = 0.0
 
@@ -99,7 +99,7 @@ class Probe:
 
     def report(self) -> Report:
         with self._lock:
-            counters, self._counters = self._counters, Counters()
+            counters, self._counters = self._counters, ProcessCounters()
         if (session := self._session) is None:
             return Report(counters=counters)
         slots = {
@@ -112,21 +112,25 @@ class Probe:
         self._beat_s = time.monotonic()
         asyncio.get_running_loop().call_later(_BEAT_S, self._beat)
 
-    def _condition(self, session: Session) -> Condition:
+    def _condition(self, session: Session) -> ProcessCondition:
         if session.stopping:  # it has a deadline, so it needs no restart
-            return DRAINING if session.error is None else Condition(f"stopping: {session.error}")
+            return (
+                DRAINING
+                if session.error is None
+                else ProcessCondition(f"stopping: {session.error}")
+            )
         if (blocked_s := time.monotonic() - self._beat_s) >= BLOCKED_NOT_READY_S:
             problem = f"the event loop has been blocked for {blocked_s:.0f} s"
-            return Condition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
-        stuck = [lease.queue for lease in session.interruptions.stuck()]
+            return ProcessCondition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
+        stuck = [lease.queue for lease in session.stopping_handlers.stuck()]
         for queue, fetcher in session.fetchers.items():
             if stuck.count(queue) >= fetcher.slots.concurrency:
-                return Condition(f"all slots of queue {queue!r} are stuck", live=False)
+                return ProcessCondition(f"all slots of queue {queue!r} are stuck", live=False)
         if session.registration.problem:
-            return Condition(session.registration.problem)
+            return ProcessCondition(session.registration.problem)
         for queue, fetcher in session.fetchers.items():
             if fetcher.error is not None:
-                return Condition(f"cannot claim from queue {queue!r}: {fetcher.error}")
+                return ProcessCondition(f"cannot claim from queue {queue!r}: {fetcher.error}")
         if session.instruction is not None:
-            return Condition(f"the cluster has instructed it to be {session.instruction}")
-        return Condition()
+            return ProcessCondition(f"the cluster has instructed it to be {session.instruction}")
+        return ProcessCondition()

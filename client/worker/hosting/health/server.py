@@ -18,14 +18,14 @@ from socketserver import ThreadingTCPServer
 from typing import Any
 
 from timeball.client.worker.hosting.discovery import WorkerStartError
-from timeball.client.worker.hosting.health.metrics import Counters, family
-from timeball.client.worker.hosting.health.probe import STARTING, Condition, Probe, Report
+from timeball.client.worker.hosting.health.metrics import ProcessCounters, family
+from timeball.client.worker.hosting.health.probe import STARTING, Probe, ProcessCondition, Report
 
 log = logging.getLogger("timeball.worker")
 
 _ADDRESS = re.compile(r"(?:\[([^]]+)\]|([^:/\s]*)):([0-9]{1,5})")
 
-Saved = tuple[int, Counters]
+Saved = tuple[int, ProcessCounters]
 """The listening socket and the counters, for `exec`."""
 
 
@@ -35,10 +35,10 @@ class HealthServer:
     def __init__(self, source: str | Saved) -> None:
         self.probe: Probe | None = None
         """Set if this process runs jobs itself."""
-        self._supervised: tuple[Sequence[Condition], Sequence[Report]] | None = None
+        self._supervised: tuple[Sequence[ProcessCondition], Sequence[Report]] | None = None
         self._lock = threading.Lock()
         if isinstance(source, str):
-            listener, self._totals = _listen(source), Counters()
+            listener, self._totals = _listen(source), ProcessCounters()
         else:
             listener, self._totals = socket.socket(fileno=source[0]), source[1]
             listener.set_inheritable(False)
@@ -61,11 +61,11 @@ class HealthServer:
         os.set_inheritable(self._http.fileno(), True)
         return self._http.fileno(), self._totals
 
-    def add(self, counters: Counters) -> None:
+    def add(self, counters: ProcessCounters) -> None:
         with self._lock:
             self._totals.add(counters)
 
-    def publish(self, conditions: Sequence[Condition], reports: Sequence[Report]) -> None:
+    def publish(self, conditions: Sequence[ProcessCondition], reports: Sequence[Report]) -> None:
         """Set the condition of each place of the supervisor, and the reports of its processes."""
         self._supervised = conditions, reports
 
@@ -87,7 +87,7 @@ class HealthServer:
         passes = live if path == "/healthz" else ready > 0
         return 200 if passes else 503, "\n".join(lines) + "\n"
 
-    def _collect(self) -> tuple[Sequence[Condition], Sequence[Report]]:
+    def _collect(self) -> tuple[Sequence[ProcessCondition], Sequence[Report]]:
         if self.probe is None:
             return self._supervised or ([STARTING], [])
         with self._lock:

@@ -82,7 +82,7 @@ async def _propose(
     payload = edited_payload(job, payload_of(ended), messages.RerunRequest())
     copy = copy_of(call, job, options, payload)
     new = JobParser(call).build(copy, "").job
-    await services.time_slice.wait_for_turn()
+    await services.time_slice.wait_for_time()
     record = await continued_table(call, ended, first_dropped)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
     if job.recurrence is not None and job.version > 1 and definition_of(ended) is job:

@@ -59,7 +59,7 @@ _END: Final = "end"
 _NO_STREAM: Final = Stream()
 
 
-class Position(NamedTuple):
+class StreamPosition(NamedTuple):
     """A reader has seen all changes up to an id, at which the stream had this length."""
 
     last_id: int
@@ -150,24 +150,24 @@ async def _with_index(
             yield part
 
 
-def _parse_position(field: str, text: str) -> Position:
+def _parse_position(field: str, text: str) -> StreamPosition:
     if (found := re.fullmatch(_POSITION, text)) is None:
         raise InvalidRequest.at(
             field, f"expected a position of the stream, got {messages.clip(text, 50)!r}"
         )
-    return Position(*(int(number or 0) for number in found.groups()))
+    return StreamPosition(*(int(number or 0) for number in found.groups()))
 
 
 class _Reader:
     """One client's position in a stream."""
 
     def __init__(
-        self, call: ApiCall, position: Position | None, encode: Callable[[Any], bytes]
+        self, call: ApiCall, position: StreamPosition | None, encode: Callable[[Any], bytes]
     ) -> None:
         """Without a position, the reader starts at the end."""
         self._call = call
         self._starts_at_end = position is None
-        self._position = position or Position(0, 0)
+        self._position = position or StreamPosition(0, 0)
         self._encode = encode
         self._is_small = False
 
@@ -183,7 +183,7 @@ class _Reader:
         with suppress(ValueError):  # `require_execution` explains what is wrong
             identity = decode_execution_id(execution_id)
         is_quick = self._is_small or services.state.execution(*identity) is not None
-        async with nullcontext() if is_quick else services.archive.turn(*identity):
+        async with nullcontext() if is_quick else services.archive.load_slot(*identity):
             execution = await require_execution(self._call, execution_id)
         self._is_small = execution.table is None or execution.table.size < LARGE_BYTES
         return execution
@@ -192,7 +192,7 @@ class _Reader:
         """Raise NotFound unless this node has the execution, and the stream has come this far."""
         _, stream = await self._find()
         if self._starts_at_end:
-            self._position = Position(stream.last_id, stream.length, stream.length)
+            self._position = StreamPosition(stream.last_id, stream.length, stream.length)
         last_id, length, skipped = self._position
         if last_id > stream.last_id or length < max(stream.length_at(last_id), skipped):
             raise NotFound.at(field, "this stream has no such position: read it from the start")
@@ -258,7 +258,7 @@ class _Reader:
         last_id = stream.last_id
         if (place := stream.place_after(self._position.last_id)) < len(stream.chunks):
             last_id = stream.chunks[place].last_id - stream.chunks[place].count
-        self._position = Position(last_id, keep, min(self._position.skipped, keep))
+        self._position = StreamPosition(last_id, keep, min(self._position.skipped, keep))
         return self._discard_frame()
 
     def _discard_frame(self) -> bytes:
@@ -281,7 +281,7 @@ class _Reader:
     def _frames(self, chunk: Chunk) -> bytes:
         values, suffix = split_items(chunk), self._position.suffix
         first, offset = self._position.length + 1, chunk.last_id - chunk.end
-        self._position = Position(chunk.last_id, chunk.end, self._position.skipped)
+        self._position = StreamPosition(chunk.last_id, chunk.end, self._position.skipped)
         return b"".join(
             b"id: %d-%d%b\ndata: %b\n\n" % (offset + length, length, suffix, self._encode(value))
             for length, value in enumerate(values[first - chunk.end - 1 :], first)

@@ -72,7 +72,7 @@ class Operator(Client):
     async def _put(self, queue: str, settings: messages.QueueSettings) -> bool:
         settings = replace(settings, **asdict(self.around.limits.quotas.get(queue, Quota())))
         answer = await self.ask(
-            "PUT", f"/v1/queues/{queue}", settings, kind=messages.QueueDetails, patience_s=3.0
+            "PUT", f"/v1/queues/{queue}", settings, kind=messages.QueueDetails, retry_for_s=3.0
         )
         if not isinstance(answer, messages.QueueDetails):
             return False

@@ -101,7 +101,7 @@ class Administrator(Client):
             in_doubt = self.doubts > doubts
             request_id = request_id if in_doubt else self.new_id()
             sent = {"timeball-request-id": request_id, **(headers or {})}
-            answer = await self.ask(method, path, body, kind=kind, headers=sent, patience_s=0.0)
+            answer = await self.ask(method, path, body, kind=kind, headers=sent, retry_for_s=0.0)
             if self.is_full(answer):
                 if not in_doubt or self.around.is_calm:
                     raise Abandoned

@@ -155,7 +155,7 @@ class Client:
         *,
         kind: Any = None,
         headers: dict[str, str] | None = None,
-        patience_s: float = 8.0,
+        retry_for_s: float = 8.0,
         timeout_s: float = 1.5,
     ) -> Any:
         """Return the decoded response, a final Problem, or None after the deadline.
@@ -172,7 +172,7 @@ class Client:
         if raw:
             sent["content-type"] = TYPE
         request = render_request(method, path, raw, sent)
-        ends, doubts = loop.time() + patience_s, self.doubts
+        ends, doubts = loop.time() + retry_for_s, self.doubts
         while True:
             node = self._node
             try:
@@ -198,7 +198,7 @@ class Client:
     async def insist(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
         """Repeat a request, under one request id, until it has a final response."""
         headers = {} if method == "GET" else {"timeball-request-id": self.new_id()}
-        return await self.ask(method, path, body, kind=kind, headers=headers, patience_s=math.inf)
+        return await self.ask(method, path, body, kind=kind, headers=headers, retry_for_s=math.inf)
 
     def is_full(self, problem: Any) -> bool:
         """Whether this is a refusal that the run's limits explain."""
@@ -351,7 +351,7 @@ class Submitter(Client):
         # Never give up: a cancel without a response may have ended a recurring job, and the
         # checkers would then report its later occurrences as missed.
         path, doubts = f"/v1/jobs/{job_id}/cancel", self.doubts
-        answer = await self.ask("POST", path, kind=messages.JobCancelled, patience_s=math.inf)
+        answer = await self.ask("POST", path, kind=messages.JobCancelled, retry_for_s=math.inf)
         is_unknown = isinstance(answer, messages.Problem) and answer.status == 404
         if is_unknown and self.doubts > doubts and around.history.may_forget_cancelled(job_id):
             # An earlier attempt took effect. Without a request id, no receipt outlives the job.
@@ -438,7 +438,7 @@ class Worker(Client):
                 tasks = TASK_LISTS[-1] if around.honest else self._offering.choice(TASK_LISTS)
                 claim = msgspec.structs.replace(claim, tasks=tasks)
             sent_us = around.judge_us()
-            patience_s = rng.choice([0.0, 2.0, 8.0])
+            retry_for_s = rng.choice([0.0, 2.0, 8.0])
             timeout_s = wait_ms / 1000 + (
                 0.02 if rng.random() < self._misbehaviour_rate() / 4 else 1.0
             )
@@ -447,7 +447,7 @@ class Worker(Client):
                 "/v1/claims",
                 claim,
                 kind=messages.Claimed,
-                patience_s=patience_s,
+                retry_for_s=retry_for_s,
                 timeout_s=timeout_s,
             )
             if not isinstance(answer, messages.Claimed):
@@ -521,7 +521,7 @@ class Worker(Client):
             "/v1/executions/heartbeat",
             messages.Heartbeats([hold]),
             kind=messages.HeartbeatAnswers,
-            patience_s=0.0,
+            retry_for_s=0.0,
         )
 
     async def _report(self, kind: Any, delivery: messages.Delivery) -> None:

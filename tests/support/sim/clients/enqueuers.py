@@ -78,9 +78,9 @@ class Enqueuers:
         self._outcomes.append(_UNKNOWN)
         priority = _INVALID_PRIORITY if rng.random() < 0.04 else 5
         job = {"queue": rng.choice(SHARED_QUEUES), "payload": number, "priority": priority}
-        patience_s = rng.choice([0.001, 0.02, 0.5]) if rng.random() < 0.1 else None
+        cancel_after_s = rng.choice([0.001, 0.02, 0.5]) if rng.random() < 0.1 else None
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(cancel_after_s):
                 if is_blocking:
                     created = await threads.in_thread(partial(self._sync_client.create, **job))
                 else:

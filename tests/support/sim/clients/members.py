@@ -110,9 +110,14 @@ class MembersOperator(Client):
     ) -> bool:
         """Return whether the request succeeded."""
         since = len(self._checker.sequence)
-        patience_s = self.rng.choice([0.0, 8.0, 8.0])
+        retry_for_s = self.rng.choice([0.0, 8.0, 8.0])
         answer = await self.ask(
-            method, path, body, kind=messages.Membership, patience_s=patience_s, timeout_s=TIMEOUT_S
+            method,
+            path,
+            body,
+            kind=messages.Membership,
+            retry_for_s=retry_for_s,
+            timeout_s=TIMEOUT_S,
         )
         if isinstance(answer, messages.Problem):
             self.around.log("refused", method, path, answer.detail)

@@ -64,7 +64,7 @@ class LimitsOperator(Client):
 
     async def _declare(self, *limits: messages.DeclaredLimit) -> None:
         body = messages.QueueDeclarations(limits=limits, force=True)
-        await self.ask("POST", "/v1/queues", body, kind=Any, patience_s=3.0)
+        await self.ask("POST", "/v1/queues", body, kind=Any, retry_for_s=3.0)
 
     async def _change(self, name: str, key: str | None) -> None:
         rng, roll, declared = self.rng, self.rng.random(), DECLARED[name]
@@ -78,7 +78,7 @@ class LimitsOperator(Client):
             await self._update(*rng.choice([*self._paused]), paused=False)
         elif roll < 0.65:
             hold = messages.LimitHold(key=key, delay_ms=rng.choice([50, 700, 2_500]))
-            await self.ask("POST", f"/v1/limits/{name}/hold", hold, kind=Any, patience_s=3.0)
+            await self.ask("POST", f"/v1/limits/{name}/hold", hold, kind=Any, retry_for_s=3.0)
         elif roll < 0.82:
             await self._update(name, key, **values)
         elif roll < 0.9:

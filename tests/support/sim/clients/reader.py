@@ -50,7 +50,7 @@ class Reader(Client):
     async def _read(self, name: str) -> None:
         history, since = self._history, self._history.index
         path = f"/v1/executions/{name}?consistency=strong"
-        answer = await self.ask("GET", path, kind=messages.ExecutionView, patience_s=2.0)
+        answer = await self.ask("GET", path, kind=messages.ExecutionView, retry_for_s=2.0)
         if isinstance(answer, messages.ExecutionView):
             self._report(history.judge_view(answer, since))
         elif answer is not None and history.records[name].index <= since:
@@ -78,7 +78,7 @@ class Reader(Client):
         pages: list[messages.SearchPage] = []
         while not pages or query["cursor"]:
             path = "/v1/history/executions?" + urlencode({k: v for k, v in query.items() if v})
-            page = await self.ask("GET", path, kind=messages.SearchPage, patience_s=2.0)
+            page = await self.ask("GET", path, kind=messages.SearchPage, retry_for_s=2.0)
             if isinstance(page, messages.Problem):
                 self.around.broken(f"{path} was refused: {page}")
             if not isinstance(page, messages.SearchPage):

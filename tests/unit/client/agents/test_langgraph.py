@@ -28,7 +28,7 @@ from support.building import ROOT
 from timeball.client import App, CheckpointError, Retry, Worker, current_execution, task
 from timeball.client.agents import checkpointed, uses_durable_calls
 from timeball.client.agents.langgraph import create_agent, durable
-from timeball.client.agents.langgraph_values import Codec
+from timeball.client.agents.langgraph_values import ResultCodec
 from timeball.testing import VirtualCluster
 
 HOUR = timedelta(hours=1)
@@ -381,10 +381,10 @@ def test_results_keep_their_types_and_refer_to_the_messages_of_the_replay():
         return Command(update=update, goto=[Send("next", {"a": None})])
 
     first, replay = ([HumanMessage(x, id=run + x) for x in "ab"] for run in "12")
-    stored = json.loads(json.dumps(Codec(first).dump(command(first))))
-    assert Codec(replay).load(stored) == command(replay)
+    stored = json.loads(json.dumps(ResultCodec(first).dump(command(first))))
+    assert ResultCodec(replay).load(stored) == command(replay)
     with pytest.raises(CheckpointError, match="cannot be stored"):
-        Codec().dump(ToolMessage("", tool_call_id="1", artifact=object()))
+        ResultCodec().dump(ToolMessage("", tool_call_id="1", artifact=object()))
 
 
 @pytest.mark.parametrize("strategy", [ToolStrategy, ProviderStrategy])

@@ -9,7 +9,7 @@ from support.tasks.durable import steps_in_process
 from timeball.client import Hold, Retry, Worker, current_execution, task
 from timeball.client.messages import Suspension
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.process import Limits, WorkerProcess
+from timeball.client.worker.hosting.process import StopTimeouts, WorkerProcess
 
 
 async def stop_midway(body, after_s=2.5, recycle=False):
@@ -34,7 +34,7 @@ async def stop_midway(body, after_s=2.5, recycle=False):
             job = await long.submit(client)
             await asyncio.sleep(after_s)
             if recycle:
-                limits = Limits(drain_ms=1_000, recycle_drain_ms=8_000, kill_grace_ms=None)
+                limits = StopTimeouts(drain_ms=1_000, recycle_drain_ms=8_000, kill_grace_ms=None)
                 process = WorkerProcess(None, limits, None)
                 process._deadline.close()  # it would watch the real clock
                 process._session = worker._session

@@ -7,8 +7,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from timeball.client import WorkerStartError
-from timeball.client.worker.hosting.health.metrics import MAX_TASKS, OTHER, Counters
-from timeball.client.worker.hosting.health.probe import Condition
+from timeball.client.worker.hosting.health.metrics import MAX_TASKS, OTHER, ProcessCounters
+from timeball.client.worker.hosting.health.probe import ProcessCondition
 from timeball.client.worker.hosting.health.server import HealthServer
 from timeball.client.worker.hosting.supervisor import Supervisor
 
@@ -36,7 +36,7 @@ def test_a_crash_loop_fails_the_checks_once_no_process_works():
             statuses.append(health.respond("/healthz"))
         assert statuses[1:] == [(200, "restarting: it exited\n"), (503, "crash loop: it exited\n")]
         assert 'restarts_total{reason="crashed"} 3' in health.respond("/metrics")[1]
-        health.publish([slot.condition(), Condition()], [])
+        health.publish([slot.condition(), ProcessCondition()], [])
         assert health.respond("/readyz") == (
             200,
             "process 1: crash loop: it exited\nprocess 2: ok\n",
@@ -44,7 +44,7 @@ def test_a_crash_loop_fails_the_checks_once_no_process_works():
 
 
 def test_task_labels_are_escaped_and_bounded():
-    odd, counters = 'a "b"\\\n', Counters()
+    odd, counters = 'a "b"\\\n', ProcessCounters()
     for task in (odd, *map(str, range(2 * MAX_TASKS))):
         counters.count_attempt("mail", task, "succeeded", 0.3)
     jobs = next(text_string_to_metric_families(counters.render())).samples

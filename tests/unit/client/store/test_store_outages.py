@@ -25,7 +25,7 @@ from timeball.client import (
 )
 from timeball.client.messages import RateLimit
 from timeball.client.outbox.sender import Sender
-from timeball.client.store.access import Attempt, wait_in_loop
+from timeball.client.store.access import StoreAttempt, wait_in_loop
 from timeball.client.store.backends import Directory
 from timeball.client.store.objects import Store
 from timeball.client.testing import ImmediateCluster, VirtualCluster
@@ -340,7 +340,7 @@ async def test_a_worker_that_may_not_delete_neither_litters_nor_reports_it(store
 
 
 async def test_waiting_for_a_request_that_hangs_takes_no_more_memory_over_time():
-    attempt = Attempt(lambda _: None)
+    attempt = StoreAttempt(lambda _: None)
     for _ in range(5):
         await wait_in_loop([attempt], 0)
     assert len(attempt.future._done_callbacks) == 1

@@ -36,7 +36,7 @@ from timeball.client import (
 from timeball.client.messages import STORED_MARK, StoreInfo, Success, UnusedValues, is_reference
 from timeball.client.store import copies as stored_copies
 from timeball.client.store import objects
-from timeball.client.store.access import Limits
+from timeball.client.store.access import GiveUpPolicy
 from timeball.client.store.objects import Store
 from timeball.client.store.references import Extraction, fields_of
 from timeball.client.store.sweep import Sweep
@@ -448,7 +448,7 @@ async def test_nothing_is_deleted_while_an_archive_is_incomplete(store):
 
 
 def access_to(url):
-    return Client("http://127.0.0.1:1")._access(Store(url), Limits(each_ms=30_000))
+    return Client("http://127.0.0.1:1")._access(Store(url), GiveUpPolicy(each_ms=30_000))
 
 
 async def sweep(store, cluster, now_ms, *, used=False, between=None):

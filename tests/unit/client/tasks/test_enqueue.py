@@ -20,7 +20,7 @@ from timeball.client import (
 )
 from timeball.client.api.connection import resolve
 from timeball.client.testing import VirtualCluster
-from timeball.client.worker.hosting.discovery import Application
+from timeball.client.worker.hosting.discovery import Discovered
 
 app = App("shop", queue="shop")
 
@@ -164,6 +164,6 @@ def test_a_block_overrides_configure_which_overrides_the_environment(nowhere, mo
 def test_a_worker_uses_the_configured_cluster_unless_it_is_given_one(nowhere):
     configure(url := "http://127.0.0.1:3")
     assert Worker(tasks=app).client.connection_settings.urls == (url,)
-    assert Application().choose_cluster(resolve(None)).urls == (url,)
+    assert Discovered().choose_cluster(resolve(None)).urls == (url,)
     given = resolve("http://127.0.0.1:4")
-    assert Application().choose_cluster(given) is given
+    assert Discovered().choose_cluster(given) is given

@@ -12,14 +12,14 @@ import pytest
 from timeball.cluster.api.pipeline.app import ApiApplication, GroupAccess
 from timeball.cluster.api.pipeline.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
-from timeball.cluster.config.schema import Limits
+from timeball.cluster.config.schema import LimitsSection
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
 from timeball.cluster.maintenance.upgrade import level_check
 from timeball.cluster.raft.interface import PeerStatus
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.operations import AdvanceTimetables
@@ -122,7 +122,7 @@ class ApiHarness:
         self.before: Callable[[Any], None] = lambda _operation: None
         self.proposed: list[Any] = []
         services: Any = Services(
-            settings=SimpleNamespace(queues=None, auth=None, limits=Limits()),  # type: ignore[arg-type]
+            settings=SimpleNamespace(queues=None, auth=None, limits=LimitsSection()),  # type: ignore[arg-type]
             me=SimpleNamespace(name="n1"),  # type: ignore[arg-type]
             state=log.machine,
             replica=self.replica,  # type: ignore[arg-type]
@@ -151,8 +151,8 @@ class ApiHarness:
             ),
         )
 
-    def _propose(self, operation: Any) -> Promise[Any]:
-        verdict: Promise[Any] = Promise()
+    def _propose(self, operation: Any) -> InlineFuture[Any]:
+        verdict: InlineFuture[Any] = InlineFuture()
         try:
             self.before(operation)
         except Exception as error:  # noqa: BLE001 — the log's, as the test has it

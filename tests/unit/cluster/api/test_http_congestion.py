@@ -34,14 +34,14 @@ async def test_queued_batches_are_rejected_if_the_node_becomes_congested_meanwhi
         await services.admit_batch()
     waiting = [asyncio.create_task(services.admit_batch()) for _ in range(3)]
     await asyncio.sleep(0)
-    services.batch_turns.release()
+    services.batch_slots.release()
     await waiting[0]
     assert not waiting[1].done()
     congested = True
-    services.batch_turns.release()
+    services.batch_slots.release()
     refusals = await asyncio.gather(*waiting[1:], return_exceptions=True)
     assert [type(refusal) for refusal in refusals] == [Overloaded, Overloaded]
-    assert not services.batch_turns.locked()
+    assert not services.batch_slots.locked()
 
 
 async def test_batch_that_waited_too_long_for_admission_is_rejected(services_with, monkeypatch):
@@ -53,6 +53,6 @@ async def test_batch_that_waited_too_long_for_admission_is_rejected(services_wit
     waiting = asyncio.create_task(services.admit_batch())
     await asyncio.sleep(0)
     now_s += 1.1
-    services.batch_turns.release()
+    services.batch_slots.release()
     with pytest.raises(Overloaded):
         await waiting

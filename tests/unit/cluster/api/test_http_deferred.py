@@ -16,20 +16,20 @@ from timeball.cluster.http.connection import Connection
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.raft.errors import NotLeader, Overloaded
-from timeball.cluster.runtime.inline_future import Promise
+from timeball.cluster.runtime.inline_future import InlineFuture
 
 REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
 class Echo(Deferred):
-    """Responds with the result of its promise."""
+    """Responds with the result of its future."""
 
     def __init__(self, story: list[str]) -> None:
-        super().__init__(Promise())
+        super().__init__(InlineFuture())
         self.trace = story
 
     def finish(self) -> HandlerResult:
-        message = self.promise.result()
+        message = self.future.result()
         self.trace.append("rendered")
         return HandlerResult(message, undelivered=lambda: self.trace.append("undelivered"))
 
@@ -71,7 +71,7 @@ class Harness:
 
     def __init__(self) -> None:
         self.trace: list[str] = []
-        self.promises: list[Promise[Any]] = []
+        self.futures: list[InlineFuture[Any]] = []
         self.leader: Any = Leader()
         self.application = ApiApplication(
             [Route(method="GET", pattern="/", handler=self._handle)],
@@ -86,7 +86,7 @@ class Harness:
 
     def _handle(self, _request: Request) -> Deferred:
         deferred = Echo(self.trace)
-        self.promises.append(deferred.promise)
+        self.futures.append(deferred.future)
         return deferred
 
     def send_request(self, data: bytes = REQUEST) -> Connection:
@@ -100,8 +100,8 @@ async def test_small_deferred_responses_are_batched_and_large_ones_sent_at_once(
     harness = Harness()
     for message in ("x" * RENDER_BATCH_BYTES, "a", "b"):
         harness.send_request()
-        harness.promises[-1].set_result(message)
-    assert harness.trace == [], "nothing is rendered while the promise is settled"
+        harness.futures[-1].set_result(message)
+    assert harness.trace == [], "nothing is rendered while the future is settled"
     await asyncio.sleep(0)
     assert harness.trace == ["rendered", "200", "rendered", "rendered", "200", "200"]
     assert harness.application.response_counts == {("GET", "/", 200): 3}
@@ -110,37 +110,37 @@ async def test_small_deferred_responses_are_batched_and_large_ones_sent_at_once(
 async def test_pipelined_requests_wait_for_a_deferred_response() -> None:
     harness = Harness()
     connection = harness.send_request(REQUEST + b"GET /x HTTP/1.1\r\n\r\n" * 700 + REQUEST)
-    (first,) = harness.promises
+    (first,) = harness.futures
     first.set_result("")
     await asyncio.sleep(0)
     assert harness.trace == ["rendered", "200", *["404"] * 700], "more than recursion could handle"
-    assert len(harness.promises) == 2
+    assert len(harness.futures) == 2
     assert connection.busy
 
 
 @pytest.mark.parametrize(("error", "status"), [(Overloaded(), "503"), (NotLeader("b"), "202")])
-async def test_failed_promise_becomes_an_error_response_or_is_forwarded(
+async def test_failed_future_becomes_an_error_response_or_is_forwarded(
     error: Exception, status: str
 ) -> None:
     harness = Harness()
     harness.send_request()
-    harness.promises[0].set_exception(error)
+    harness.futures[0].set_exception(error)
     await asyncio.sleep(0)
     assert harness.trace == [status]
 
 
 @pytest.mark.parametrize("settled", [False, True])
-async def test_disconnect_before_a_deferred_response_abandons_its_promise(
+async def test_disconnect_before_a_deferred_response_abandons_its_future(
     settled: bool,
 ) -> None:
     harness = Harness()
     connection = harness.send_request()
-    (promise,) = harness.promises
+    (future,) = harness.futures
     if settled:
-        promise.set_result("")
+        future.set_result("")
     connection.connection_lost(None)
     await asyncio.sleep(0)
-    assert promise._watcher is None
+    assert future._watcher is None
     assert "rendered" not in harness.trace
     assert not harness.server._connections
 
@@ -149,7 +149,7 @@ async def test_response_to_a_cancelled_caller_is_marked_undelivered() -> None:
     harness = Harness()
     asking = asyncio.create_task(harness.application.handle(Request("GET", "/")))
     await asyncio.sleep(0)
-    harness.promises[0].set_result("")
+    harness.futures[0].set_result("")
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
@@ -163,21 +163,21 @@ async def test_error_while_rendering_deferred_responses_aborts_their_connections
     for _ in range(3):
         harness.send_request()
     harness.leader.leader_url = None  # no problem document can be made
-    harness.promises[0].set_result("")
-    harness.promises[1].set_exception(InvalidRequest.at("body", "it is bad"))
-    harness.promises[2].set_result("")
+    harness.futures[0].set_result("")
+    harness.futures[1].set_exception(InvalidRequest.at("body", "it is bad"))
+    harness.futures[2].set_result("")
     await asyncio.sleep(0)
     assert harness.trace == ["rendered", "undelivered", "aborted", "aborted", "aborted"]
     assert [type(context["exception"]) for context in errors] == [TypeError]
 
 
-def test_traceback_of_an_error_shared_by_many_promises_does_not_grow() -> None:
+def test_traceback_of_an_error_shared_by_many_futures_does_not_grow() -> None:
     error = Overloaded()
     lengths = set()
     for _ in range(3):
-        promise: Promise[None] = Promise()
-        promise.set_exception(error)
+        future: InlineFuture[None] = InlineFuture()
+        future.set_exception(error)
         with pytest.raises(Overloaded):
-            promise.result()
+            future.result()
         lengths.add(len(traceback.extract_tb(error.__traceback__)))
     assert len(lengths) == 1

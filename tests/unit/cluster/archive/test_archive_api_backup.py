@@ -10,11 +10,11 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import DEAD
 from timeball.cluster.archive.storage import replayed
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.backup.archive import restore_archive
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 
-LIMITS = commands.Limits(10**12, 10**9, 30)
+LIMITS = commands.RetentionSettings(10**12, 10**9, 30)
 
 
 def restored_dead_letters(file, directory):
@@ -24,7 +24,7 @@ def restored_dead_letters(file, directory):
         assert info.archive
         data.seek(0)
         restore_archive(data, info, state, directory, LIMITS)
-    with closing(Engine()) as engine:
+    with closing(StorageEngine()) as engine:
         engine.change(commands.Open(str(directory), LIMITS))
         found = engine.read(commands.Search(Filter(states=(DEAD,)), None, 100))
     return [f"{row.job}-{row.nominal_ms}" for row in found.rows]

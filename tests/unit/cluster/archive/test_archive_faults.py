@@ -16,7 +16,7 @@ from timeball.cluster.archive import capture, commands, feed, gaps, peers, rows
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.storage import reader
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Every, Options, StoredWorkflow, Timetable
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
@@ -237,12 +237,12 @@ async def test_returning_node_learns_of_purges_and_replays_that_it_missed(tmp_pa
 
 
 def test_archive_data_copied_from_a_peer_does_not_undo_a_later_purge():
-    peer, engine = Engine(), Engine()
+    peer, engine = StorageEngine(), StorageEngine()
     dead = rows.encode([rows.Row(rows.end_of(1) + 1, rows.DEAD, 7, 1, 1_000, "q")])
     purge = rows.encode([rows.Row(rows.end_of(2) + 1, rows.PURGED, 7, 1, 2_000, "q")])
     with closing(peer), closing(engine):
         for one in (peer, engine):
-            one.change(commands.Open(None, commands.Limits(10**9, 10**9, 30)))
+            one.change(commands.Open(None, commands.RetentionSettings(10**9, 10**9, 30)))
         peer.change(commands.Write(0, 0, 2, 1_000, [dead]))
         (gap,) = engine.change(commands.Write(2, 1_000, 3, 2_000, [purge])).gaps
         piece = peer.read(commands.Export(gap.after, gap.through))
@@ -446,9 +446,9 @@ async def test_archive_with_a_newer_schema_is_not_modified(tmp_path):
 def test_archive_is_reset_when_a_recovery_has_cut_its_entries_from_the_log(
     tmp_path, incarnation, last_index, kept
 ):
-    limits = commands.Limits(10**9, 10**9, 30)
+    limits = commands.RetentionSettings(10**9, 10**9, 30)
     written = [rows.Row(rows.end_of(n) + 1, rows.SUCCEEDED, n, 1, 1_000, "q") for n in (0, 1)]
-    with closing(Engine()) as engine:
+    with closing(StorageEngine()) as engine:
         engine.change(commands.Open(str(tmp_path), limits, 1, 0))
         engine.change(commands.Write(0, 0, 2, 1_000, [rows.encode(written)]))
         summary = engine.change(commands.Open(str(tmp_path), limits, incarnation, last_index))

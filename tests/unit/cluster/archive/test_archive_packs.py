@@ -9,7 +9,7 @@ from timeball.bench.archive.searches import succeeded
 from timeball.cluster.archive import commands, packing, rows
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.search.terms import Term
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, Job, JobState
@@ -50,9 +50,9 @@ def write_of(items, through=1):
 @pytest.fixture
 def engines():
     """An archive that gets single rows, and one that gets the same executions in packs."""
-    both = Engine(), Engine()
+    both = StorageEngine(), StorageEngine()
     for engine in both:
-        engine.change(commands.Open(None, commands.Limits(7 * DAY_MS, 10**9, 30)))
+        engine.change(commands.Open(None, commands.RetentionSettings(7 * DAY_MS, 10**9, 30)))
     yield both
     for engine in both:
         engine.close()

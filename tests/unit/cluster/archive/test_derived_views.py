@@ -10,7 +10,7 @@ from timeball.client import After, Cron, Success
 from timeball.cluster.api.calls.consistency import CatchUp
 from timeball.cluster.derived import failures as derived
 from timeball.cluster.derived.event_log import EventLog
-from timeball.cluster.health.probes import INTERVAL_S, Probe
+from timeball.cluster.health.probes import INTERVAL_S, AddressProbe
 from timeball.cluster.health.schedule_health import ScheduleJudge
 from timeball.cluster.monitoring import node_metrics
 from timeball.cluster.monitoring.activity import QueueActivity
@@ -133,7 +133,7 @@ async def test_check_of_a_peers_address_that_fails_is_started_again(history_node
     nodes = history_nodes("ab")
     await nodes.ready()
     checking = [asyncio.create_task(one.check_health()) for one in nodes.nodes.values()]
-    bug(Probe, "_is_target")
+    bug(AddressProbe, "_is_target")
     await asyncio.sleep(3 * INTERVAL_S)
     probes = [one.group.roster.health._probes for one in nodes.nodes.values()]
     assert [probe._task.done() for each in probes for probe in each.values()] == [False] * 2

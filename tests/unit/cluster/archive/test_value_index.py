@@ -18,7 +18,7 @@ from timeball.client import Failure
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.storage import database, index_budget, reader, value_index, writer
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.history.search_text import parse_search
 from timeball.cluster.search import hashing
 from timeball.cluster.search.arguments import masked_payload
@@ -38,7 +38,7 @@ def engine(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "TAIL_ROWS", 1)
     monkeypatch.setattr(writer, "_INDEX_STEP", 5)
     monkeypatch.setattr(value_index, "SHARD_BLOCKS", 10)
-    with closing(Engine()) as engine:
+    with closing(StorageEngine()) as engine:
         reopen(engine, tmp_path)
         engine.change(write_of_single_rows())
         settle(engine)
@@ -56,7 +56,9 @@ def reopen(engine, directory, sql=""):
     if sql:
         with closing(sqlite3.connect(directory / database.FILE_NAME)) as db:
             db.executescript(sql)
-    return engine.change(commands.Open(str(directory), commands.Limits(DAY_MS, 10**9, 0)))
+    return engine.change(
+        commands.Open(str(directory), commands.RetentionSettings(DAY_MS, 10**9, 0))
+    )
 
 
 def settle(engine, now_ms=0):
@@ -119,7 +121,7 @@ def paced(tmp_path, monkeypatch):
 
     monkeypatch.setattr(value_index.ValueIndex, "add", costly_add)
     budget = index_budget.TimedIndexBudget(lambda: clocks.now_s, lambda: clocks.cpu_s)
-    with closing(Engine(budget)) as engine:
+    with closing(StorageEngine(budget)) as engine:
         reopen(engine, tmp_path / "paced")
         yield clocks, engine
 

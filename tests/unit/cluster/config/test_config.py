@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from timeball.cluster.config import ConfigError, Limits, Process, load_settings, parse_settings
+from timeball.cluster.config import (
+    ConfigError,
+    LimitsSection,
+    Process,
+    load_settings,
+    parse_settings,
+)
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 PATH = Path("/etc/timeball.toml")
@@ -55,7 +61,7 @@ def test_file_of_a_joining_node_names_the_cluster_id() -> None:
 
 
 def test_default_config_limits_equal_the_replicated_state_defaults() -> None:
-    assert Limits().for_state() == ClusterSettings()
+    assert LimitsSection().for_state() == ClusterSettings()
 
 
 def test_example_config_is_valid(tmp_path: Path) -> None:
@@ -65,14 +71,14 @@ def test_example_config_is_valid(tmp_path: Path) -> None:
     assert settings.tls.mode == "require"
     assert settings.auth is not None
     assert settings.warnings == ()
-    assert settings.limits == Limits()
+    assert settings.limits == LimitsSection()
     assert settings.data_dir("b") == Path("/var/lib/timeball/b")
 
 
 def test_example_config_mentions_every_setting() -> None:
     lines = EXAMPLE.read_text("utf-8").splitlines()
     mentioned = {line.removeprefix("# ").partition(" = ")[0] for line in lines if " = " in line}
-    for table in (Limits, Process):
+    for table in (LimitsSection, Process):
         assert set(table.__struct_fields__) <= mentioned
     assert {"name", "queues", "raft", "http", "raft_listen", "http_listen"} <= mentioned
 

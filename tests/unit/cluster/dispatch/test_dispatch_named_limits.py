@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from timeball.cluster.dispatch.claims.gatekeeper import PROMISE_MS
+from timeball.cluster.dispatch.claims.gatekeeper import RESERVATION_MS
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import Batch, Every, Options, Timetable
@@ -192,7 +192,7 @@ async def test_share_is_kept_for_the_next_in_line_but_not_for_a_worker_that_is_g
     (waiting,) = await world.create(job(api()))
     await world.succeed(lease)
     claim = world.start_claim()
-    await world.pass_ms(PROMISE_MS - 1)
+    await world.pass_ms(RESERVATION_MS - 1)
     assert [x.reason for x in world.dispatcher.limit_waits(world.execution(waiting))] == [
         "earlier_jobs"
     ]

@@ -312,11 +312,11 @@ async def test_zero_delay_and_past_jobs_fire_once_at_once_and_the_leader_goes_id
     for grant in got:
         await world.succeed(grant)
     entries, now = len(world.commit.entries), world.timers.now_ms
-    turns = 0
+    wakeups = 0
     while world.timers.next_at_ms() is not None and world.timers.next_at_ms() <= now + 60_000:
         world.timers.run_one()
-        turns += 1
-    assert turns <= 150, "an idle leader only checks its clocks"
+        wakeups += 1
+    assert wakeups <= 150, "an idle leader only checks its clocks"
     assert len(world.commit.entries) == entries
 
 

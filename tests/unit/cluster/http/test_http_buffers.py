@@ -68,7 +68,7 @@ class Client(asyncio.Transport):
 
 
 class Site:
-    """A server with pools of 5 MB, of which three responses of 1 MB can have a turn."""
+    """A server with pools of 5 MB, which admit three responses of 1 MB."""
 
     def __init__(self, **options):
         self.claims = self.released = 0

@@ -486,8 +486,8 @@ async def test_pipelined_requests_are_processed_in_slices_that_yield_to_the_loop
     request = get("/ok")
     a_slice = connection_module.SLICE_BYTES // len(request) + 1
     connection.data_received(request * (3 * a_slice))
-    for turn in (1, 2, 3):
-        assert 0 < wire.writes <= turn * a_slice
+    for iteration in (1, 2, 3):
+        assert 0 < wire.writes <= iteration * a_slice
         assert connection.busy, "pipelined requests count as in flight"
         await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -678,19 +678,19 @@ async def test_burst_of_connections_is_accepted_in_few_loop_iterations(served: S
     """A busy node has few loop iterations a second, and its listen backlog is bounded."""
     loop = asyncio.get_running_loop()
     sockets = [socket.create_connection((LOOPBACK, served.port)) for _ in range(160)]
-    turns = 0
+    iterations = 0
 
     def count() -> None:
-        nonlocal turns, counting
-        turns += 1
+        nonlocal iterations, counting
+        iterations += 1
         counting = loop.call_soon(count)
 
     counting = loop.call_soon(count)
     async with asyncio.timeout(LIMIT_S):
-        while len(served.server._connections) < len(sockets):  # noqa: ASYNC110 - turns are counted
+        while len(served.server._connections) < len(sockets):  # noqa: ASYNC110 - it counts them
             await asyncio.sleep(0)
     counting.cancel()
-    assert turns < 160 // 2
+    assert iterations < 160 // 2
     for raw in sockets:
         raw.close()
 

@@ -38,7 +38,7 @@ class FakeLoop:
         self.waiting = (self.now_s + delay, callback, timer)
         return timer
 
-    def turn(self, late_s: float = 0.0) -> None:
+    def iterate(self, late_s: float = 0.0) -> None:
         """Fire the timer this much too late."""
         assert self.waiting is not None
         due_s, callback, timer = self.waiting
@@ -49,7 +49,7 @@ class FakeLoop:
     def pass_quietly(self, seconds: float) -> None:
         end_s = self.now_s + seconds - 1e-6
         while self.now_s < end_s:
-            self.turn()
+            self.iterate()
 
 
 @pytest.fixture
@@ -71,16 +71,16 @@ def test_loop_lag_is_zero_without_stalls(loop: FakeLoop, watch: LoopLagMonitor):
 
 def test_loop_lag_reports_the_longest_stall_not_the_latest(loop: FakeLoop, watch: LoopLagMonitor):
     for late_s in (0.005, 0.08, 0.02):
-        loop.turn(late_s)
+        loop.iterate(late_s)
     assert watch.longest_s() == pytest.approx(0.08)
     loop.pass_quietly(2)
     assert watch.longest_s() == pytest.approx(0.08)
 
 
 def test_loop_lag_forgets_stalls_older_than_its_window(loop: FakeLoop, watch: LoopLagMonitor):
-    loop.turn(0.08)
+    loop.iterate(0.08)
     loop.pass_quietly(WINDOW_S - 2)
-    loop.turn(0.02)
+    loop.iterate(0.02)
     assert watch.longest_s() == pytest.approx(0.08)
     loop.pass_quietly(3)
     assert watch.longest_s() == pytest.approx(0.02)
@@ -95,14 +95,14 @@ def test_loop_lag_is_sampled_at_full_rate_only_after_a_stall(loop: FakeLoop, wat
     lags: list[float] = []
     watch.observe_ms.append(lags.append)
     assert samples_in(1) == round(1 / CALM_PERIOD_S)
-    loop.turn(0.006)
+    loop.iterate(0.006)
     assert samples_in(0.5) == round(0.5 / PERIOD_S)
     loop.pass_quietly(CALM_AFTER_S)
     assert samples_in(1) == round(1 / CALM_PERIOD_S)
 
 
 def test_stopping_the_loop_lag_monitor_cancels_its_timer(loop: FakeLoop, watch: LoopLagMonitor):
-    loop.turn(0.08)
+    loop.iterate(0.08)
     watch.stop()
     assert loop.waiting is not None
     assert loop.waiting[2].cancelled
@@ -113,7 +113,7 @@ def test_every_loop_lag_sample_is_passed_to_observers(loop: FakeLoop, watch: Loo
     samples: list[float] = []
     watch.observe_ms.append(samples.append)
     for late_s in (0.0015, 0.0195, 0.08):
-        loop.turn(late_s)
+        loop.iterate(late_s)
     loop.pass_quietly(0.1)
     assert samples[:3] == pytest.approx([1.5, 19.5, 80.0])
     assert len(samples) == 3 + round(0.1 / PERIOD_S)

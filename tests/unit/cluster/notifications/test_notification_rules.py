@@ -29,7 +29,7 @@ from timeball.client import NotificationJob as Job
 from timeball.client.messages import DeclaredTask, Hold, NewStep, TaskDeclarations, TaskDefinition
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.endpoints import notifications as views
-from timeball.cluster.background import notifier, observer
+from timeball.cluster.background import conditions, notifier
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import notifications
 
@@ -41,7 +41,7 @@ ONCE = Retry(max_attempts=1)
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
-    monkeypatch.setattr(observer, "WORKERS_KNOWN_MS", 4_000)
+    monkeypatch.setattr(conditions, "WORKERS_KNOWN_MS", 4_000)
     monkeypatch.setattr(views, "LATE_MS", 2_000)
 
 
@@ -330,7 +330,7 @@ async def test_new_leader_neither_raises_nor_clears_a_stuck_queue_falsely(histor
 
 @virtual
 async def test_queue_is_stuck_if_its_workers_hang_or_lack_a_tag(history_nodes, monkeypatch):
-    monkeypatch.setattr(observer, "STALLED_MS", 3_000)
+    monkeypatch.setattr(conditions, "STALLED_MS", 3_000)
     client = await history_nodes().ready()
     await put(client, When("queue_stuck", for_ms=1_000))
     await client.create_many([NewJob(queue=name) for name in ("hung", "busy", "mixed")] * 12)

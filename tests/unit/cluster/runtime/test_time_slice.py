@@ -13,7 +13,7 @@ import pytest
 from support.fixtures import call_handler
 from timeball.cluster.config import parse_settings
 from timeball.cluster.http.messages import Request
-from timeball.cluster.runtime import time_slice as turns
+from timeball.cluster.runtime import time_slice as slices
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
@@ -64,7 +64,7 @@ async def count_yields(services: Services, jobs: list[dict[str, Any]]) -> int:
 async def test_batch_create_yields_after_each_expensive_job_and_every_few_cheap_ones(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "SLICE_S", 0.0)
+    monkeypatch.setattr(slices, "SLICE_S", 0.0)
     schedule = {"type": "cron", "expression": "0 0 29 2 *", "time_zone": "Europe/Berlin"}
     timetables = await count_yields(services, [{"schedule": schedule}] * 50)
     assert timetables >= 2 * 50, "once per job parsed, and once per job rendered"
@@ -76,7 +76,7 @@ async def test_batch_create_yields_after_each_expensive_job_and_every_few_cheap_
 async def test_batch_within_its_time_slice_does_not_yield(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "SLICE_S", 3600.0)
+    monkeypatch.setattr(slices, "SLICE_S", 3600.0)
     body = msgspec.json.encode({"jobs": [{}] * 50})
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
     ran: list[int] = []
@@ -90,7 +90,7 @@ async def test_requests_in_one_loop_iteration_share_one_time_slice(
 ) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
-    shared = turns.TimeSlice()
+    shared = slices.TimeSlice()
     began: list[str] = []
 
     async def work(name: str) -> None:
@@ -100,7 +100,7 @@ async def test_requests_in_one_loop_iteration_share_one_time_slice(
     await shared.begin()
     assert shared.clock() < shared.ends_s
     await work("in time")
-    now_s += turns.SLICE_S
+    now_s += slices.SLICE_S
     assert shared.clock() >= shared.ends_s
     asyncio.get_running_loop().call_soon(began.append, "others")
     await work("late")
@@ -111,9 +111,9 @@ async def test_requests_in_one_loop_iteration_share_one_time_slice(
 async def test_yielding_starts_a_new_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
-    shared = turns.TimeSlice()
+    shared = slices.TimeSlice()
     await shared.begin()
-    now_s += turns.SLICE_S
+    now_s += slices.SLICE_S
     await shared.yield_now()
     assert shared.clock() < shared.ends_s
 
@@ -123,14 +123,14 @@ async def test_the_loop_runs_several_times_between_long_steps(
 ) -> None:
     now_s, iterations = 0.0, 0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
-    shared = turns.TimeSlice()
+    shared = slices.TimeSlice()
     steps: list[int] = []
 
     async def work() -> None:
         nonlocal now_s
         for _ in range(2):
             await shared.begin()
-            now_s += 2 * turns.LONG_S
+            now_s += 2 * slices.LONG_S
             steps.append(iterations)
 
     working = asyncio.gather(work(), work(), work())
@@ -140,7 +140,7 @@ async def test_the_loop_runs_several_times_between_long_steps(
     assert min(later - earlier for earlier, later in pairwise(steps)) > 4
 
 
-async def test_large_single_create_waits_for_its_turn(services: Services) -> None:
+async def test_large_single_create_waits_for_a_time_slice(services: Services) -> None:
     body = msgspec.json.encode({"payload": "x" * 300_000})
     request = Request(method="POST", path="/v1/jobs", body=body, body_format="json")
     services.state.apply(1, operations.encode_entry(NOW_MS, [operations.RaiseLevel(1, 12)]))

@@ -37,10 +37,10 @@ DISK_MARGIN = 3
 STALLED_MS = 60_000
 """Workers that have started a job within this time are only busy, whatever a rule's `for_ms` is."""
 _HYSTERESIS_PCT = 5
-_CHECKS_PER_TURN = 500
+_CHECKS_PER_YIELD = 500
 
 
-class Observer:
+class ConditionObserver:
     """Observes for one leader term."""
 
     def __init__(self, services: Services, started_ms: int) -> None:
@@ -70,7 +70,7 @@ class Observer:
 
     async def _count(self, checks: int) -> None:
         before, self.checks = self.checks, self.checks + checks
-        if before // _CHECKS_PER_TURN != self.checks // _CHECKS_PER_TURN:
+        if before // _CHECKS_PER_YIELD != self.checks // _CHECKS_PER_YIELD:
             await asyncio.sleep(0)
 
     async def _schedules(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:

@@ -5,7 +5,7 @@
 
 A timeout is logged and stored at once. The worker keeps the lease until the handler has stopped, so
 the retry does not start and the attempt counts against its concurrency limits. A cluster below
-feature level 5 ends the lease at the timeout; `Admission` then delays a retry in this worker.
+feature level 5 ends the lease at the timeout; `Redeliveries` then delays a retry in this worker.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _Interrupted:
     stuck: bool = False
 
 
-class Interruptions:
+class StoppingHandlers:
     """The interrupted handlers of one worker."""
 
     def __init__(self, shared: Shared, reporter: Reporter) -> None:

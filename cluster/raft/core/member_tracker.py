@@ -24,7 +24,7 @@ from timeball.cluster.raft.transport.messages import Introduction, Message, Remo
 
 
 class Host(Networked, Protocol):
-    """What the roster needs from the engine."""
+    """What the member tracker needs from the engine."""
 
     def use_members(self, members: Members) -> None: ...
 
@@ -33,7 +33,7 @@ class Host(Networked, Protocol):
     def leave(self, reason: str) -> None: ...
 
 
-class Roster:
+class MemberTracker:
     """One node's knowledge of the members."""
 
     def __init__(self, engine: Host, first: Members, *, join: bool) -> None:
@@ -64,7 +64,7 @@ class Roster:
             directory = msgspec.structs.replace(newest, removed=committed.removed)
             engine.publish_members(newest, directory)
             for peer in self._introductions:
-                self._turns_away(peer)
+                self._rejects(peer)
 
     def disconnected(self, peer: str) -> None:
         self._introductions.pop(peer, None)
@@ -73,7 +73,7 @@ class Roster:
         """Return whether the message is dealt with: it is from a removed node, or removes this."""
         if isinstance(message, Introduction):
             self._introductions[peer] = message
-            if self._turns_away(peer):
+            if self._rejects(peer):
                 return True
             if message.members is not None:
                 self.refresh(message.members)
@@ -81,9 +81,9 @@ class Roster:
         if isinstance(message, RemovalNotice):
             self._on_notice(peer, message)
             return True
-        return bool(self.committed.removed) and self._turns_away(peer)
+        return bool(self.committed.removed) and self._rejects(peer)
 
-    def _turns_away(self, peer: str) -> bool:
+    def _rejects(self, peer: str) -> bool:
         """Send a notice, and return True, unless the peer's disk is known not to be removed.
 
         A disk that is not a voter has promised nothing, so it may serve a name that is added again.

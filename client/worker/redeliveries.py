@@ -21,11 +21,11 @@ from typing import NamedTuple, Protocol
 from timeball.client.handlers.durable_methods import CRASH_NOTE
 from timeball.client.messages import Claimed
 from timeball.client.worker.idle_leases import is_idle
-from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.shared import Shared
 from timeball.client.worker.slots import Slots
+from timeball.client.worker.stopping_handlers import StoppingHandlers
 
 log = logging.getLogger("timeball.worker")
 
@@ -48,13 +48,15 @@ class _Redelivery(NamedTuple):
     apart: bool
 
 
-class Admission:
+class Redeliveries:
     """The waiting executions of one worker. It polls, so that other jobs pay nothing for it."""
 
-    def __init__(self, shared: Shared, reporter: Reporter, interruptions: Interruptions) -> None:
+    def __init__(
+        self, shared: Shared, reporter: Reporter, stopping_handlers: StoppingHandlers
+    ) -> None:
         self._keeper = shared.keeper
         self._reporter = reporter
-        self._interruptions = interruptions
+        self._stopping_handlers = stopping_handlers
         self._describe = shared.describe
         self._isolate_crashes = shared.options.isolate_crashes
         self._waiting: list[_Redelivery] = []
@@ -66,7 +68,7 @@ class Admission:
     def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
         """Return the leases that can run now. The others are passed on later."""
         self._reporter.hold_back(leases)
-        if not (claimed.expiries or self._interruptions.entries):
+        if not (claimed.expiries or self._stopping_handlers.entries):
             return leases
         tokens = (delivery.token for delivery in claimed.executions)
         expiries = dict(zip(tokens, claimed.expiries, strict=False))
@@ -109,7 +111,7 @@ class Admission:
             for one in self._suspects
             if one.lease.delivery.token in kept or not one.lease.finished
         ]
-        return {lease.delivery.execution_id for lease in self._interruptions.running()}
+        return {lease.delivery.execution_id for lease in self._stopping_handlers.running()}
 
     def _try_to_start(self, one: _Redelivery, interrupted: set[str]) -> bool:
         if one.lease.delivery.execution_id in interrupted:
