@@ -8,14 +8,16 @@ import inspect
 import math
 import numbers
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, datetime
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
+from urllib.parse import unquote
 from uuid import UUID
 
 from msgspec import UNSET
 
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import (
     MAX_COST,
@@ -30,6 +32,13 @@ from timeball.client.messages import (
 from timeball.client.messages.validation import suggestion
 
 _KEY_TYPES = "a string, an integer, a UUID, a date, an enum, None or a tuple of those"
+_CUT_MARK = re.compile(r"(%2?)?#[0-9a-f]{32}\Z")
+"""The end of a key that was too long, with the escape that the cut has split, if any."""
+_REMEDIES = {
+    "key": "declare the limit with sensitive=True, so that only digests of its keys are sent",
+    "cost": "a limit's usage is visible, so take the cost from an argument that is not sensitive, "
+    "or compute a coarser number in a function",
+}
 
 
 class _FromCall(NamedTuple):
@@ -66,7 +75,7 @@ class Limit:
         self.sensitive = sensitive
         self.declaration: DeclaredLimit | None = None
         self._key: str | _FromCall | None = None
-        self._cost: int | _FromCall = 1
+        self._cost: float | _FromCall = 1
 
     def __repr__(self) -> str:
         key = getattr(self._key, "text", self._key)
@@ -99,7 +108,7 @@ class Limit:
             raise ValueError(f"limit {self.name!r} has no rate_limit, so a cost would do nothing")
         if isinstance(amount, str) or callable(amount):
             return self._with(_cost=self._from_call(amount, "cost"))
-        return self._with(_cost=self._whole_cost(amount))
+        return self._with(_cost=self._checked_cost(amount))
 
     @property
     def has_key(self) -> bool:
@@ -129,14 +138,36 @@ class Limit:
                     f"function has no such parameter{suggestion(name, parameters)}"
                 )
 
-    def use(self, arguments: Mapping[str, Any] | None = None) -> LimitUse:
-        """Return the key and the cost for a call. Raises TypeError or `InvalidRequest`."""
-        key, cost = self._key, self._cost
+    def check_sensitive(self, names: Collection[str], task: str) -> None:
+        """Raise TypeError if the key or the cost would show one of these arguments in any call."""
+        shown = [("key", name) for name in self.key_arguments if not self.sensitive]
+        for part, name in (*shown, ("cost", self._cost_argument)):
+            if name in names:
+                raise TypeError(
+                    f"task {task!r}: the {part} of limit {self.name!r} would show the sensitive "
+                    f"argument {name!r}; {_REMEDIES[part]}"
+                )
+
+    def use(
+        self, arguments: Mapping[str, Any] | None = None, masker: Masker | None = None
+    ) -> LimitUse:
+        """Return the key and the cost for a call. Raises TypeError or `InvalidRequest`.
+
+        Neither may show one of the call's sensitive arguments, which `masker` has.
+        """
+        key, cost = self._key or "", self._cost
+        if masker is not None and self._cost_argument in masker.names:
+            raise self._would_show("cost")
         if isinstance(key, _FromCall):
             key = self._key_text(self._value(key, arguments))
         if isinstance(cost, _FromCall):
-            cost = self._whole_cost(self._value(cost, arguments))
-        return LimitUse(self.name, key or "", cost)
+            cost = self._checked_cost(self._value(cost, arguments))
+        if masker is not None:
+            if not self.sensitive and _key_shows(key, masker):
+                raise self._would_show("key")
+            if self._cost_argument is None and masker.has_number(cost):
+                raise self._would_show("cost")
+        return LimitUse(self.name, key, _rounded(cost))
 
     def for_declaration(self) -> TaskLimit:
         """Return this use as the cluster can repeat it for a call from another language."""
@@ -144,8 +175,19 @@ class Limit:
         if any(isinstance(each, _FromCall) and not each.is_path for each in (key, cost)):
             return TaskLimit(self.name, sensitive=self.sensitive, computed=True)
         key, key_from = ("", key.text) if isinstance(key, _FromCall) else (key or "", "")
-        cost, cost_from = (1, cost.text) if isinstance(cost, _FromCall) else (cost, "")
+        cost, cost_from = (1, cost.text) if isinstance(cost, _FromCall) else (_rounded(cost), "")
         return TaskLimit(self.name, key, cost, key_from, cost_from, self.sensitive)
+
+    @property
+    def _cost_argument(self) -> str | None:
+        """The argument that is the cost, or has it as a field."""
+        cost = self._cost
+        return cost.text.partition(".")[0] if isinstance(cost, _FromCall) and cost.is_path else None
+
+    def _would_show(self, part: str) -> TypeError:
+        return TypeError(
+            f"the {part} of limit {self.name!r} would show a sensitive argument; {_REMEDIES[part]}"
+        )
 
     def _with(self, **changes: object) -> Limit:
         changed = copy.copy(self)
@@ -226,13 +268,24 @@ class Limit:
             'field, as in per("order.customer"), or convert it in a function'
         )
 
-    def _whole_cost(self, amount: Any) -> int:
+    def _checked_cost(self, amount: Any) -> float:
         if isinstance(amount, bool) or not isinstance(amount, numbers.Real):
             raise TypeError(f"limit {self.name!r}: a cost is a number, got {type(amount).__name__}")
         if not 0 <= float(amount) <= MAX_COST:
-            detail = f"the cost for limit {self.name!r} must be 0 to {MAX_COST:,}, got {amount}"
+            detail = f"the cost for limit {self.name!r} must be 0 to {MAX_COST:,}"
             raise InvalidRequest.at("limits", detail)
-        return max(math.ceil(float(amount)), 1)
+        return cast("float", amount)
+
+
+def _rounded(cost: float) -> int:
+    return max(math.ceil(float(cost)), 1)
+
+
+def _key_shows(key: str, masker: Masker) -> bool:
+    """Look through the cut and the escapes of `_key_text`: a `LimitUse` has only their result."""
+    kept = _CUT_MARK.sub("", key)
+    is_cut = kept != key and len(key) == MAX_LIMIT_KEY
+    return any(masker.is_in(text, is_cut=is_cut) for text in {key, kept, unquote(kept)})
 
 
 AnyLimit = Limit | LimitUse | str
@@ -255,10 +308,17 @@ def as_limits(given: object) -> tuple[Limit | LimitUse, ...]:
 
 
 def resolve_limits(
-    limits: Iterable[AnyLimit], arguments: Mapping[str, Any] | None = None
+    limits: Iterable[AnyLimit],
+    arguments: Mapping[str, Any] | None = None,
+    masker: Masker | None = None,
 ) -> tuple[LimitUse, ...]:
     """Return limits as they are sent. `arguments` are those of a task's call, with defaults."""
-    return tuple(one.use(arguments) if isinstance(one, Limit) else one for one in as_limits(limits))
+    uses = []
+    for one in as_limits(limits):
+        if isinstance(one, LimitUse) and masker is not None:
+            Limit(one.name).key(one.key).cost(one.cost).use(masker=masker)  # only for its checks
+        uses.append(one.use(arguments, masker) if isinstance(one, Limit) else one)
+    return tuple(uses)
 
 
 def name_and_key(limit: AnyLimit, key: object = UNSET) -> tuple[str, str | None]:

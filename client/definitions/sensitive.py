@@ -7,6 +7,7 @@ as `masked_payload`; see `cluster.search.arguments`.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -22,6 +23,10 @@ _MIN_CHARS = 3
 """A shorter value is not looked for: it is in most texts by chance."""
 _LONG_CHARS = 6
 """A shorter value is masked only where it is a whole word."""
+_MAX_SHARED_INT = 256
+"""Python has only one object for each integer up to this one."""
+_ODDS = 10_000
+"""A match of two numbers counts as a coincidence unless it is rarer than one in this many."""
 
 
 def names_in(payload: Any) -> frozenset[str]:
@@ -59,7 +64,8 @@ class Masker:
             for name, value in each.items()
             if name in self.names
         ]
-        texts = {form for text in _texts(values) for form in _spellings(text)}
+        self._values = list(_scalars(values))
+        texts = {form for value in self._values for form in _spellings(str(value))}
         self._texts = sorted(texts, key=lambda text: (-len(text), text))
 
     def mask(self, text: str, *, short: bool = True) -> str:
@@ -71,6 +77,27 @@ class Masker:
                 elif short:
                     text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
         return text
+
+    def is_in(self, text: str, *, is_cut: bool = False) -> bool:
+        """Return whether a text has a whole value, or was cut after the start of one."""
+        ends = tuple(text[at:] for at in range(len(text) - _LONG_CHARS + 1)) if is_cut else ()
+        return self.mask(text) != text or any(each.startswith(ends) for each in self._texts)
+
+    def has_number(self, number: float) -> bool:
+        """Return whether a number was taken from the values, and does not just happen to equal one.
+
+        It must be the same object, or have too many significant digits for a coincidence.
+        """
+        if number <= _MAX_SHARED_INT and isinstance(number, int):
+            return False
+        if any(number is value for value in self._values):
+            return True
+        distances = {}
+        for value in self._values:
+            with suppress(ValueError, OverflowError):
+                distances[float(value)] = abs(float(value) - number)
+        digits = len(str(math.ceil(number)).rstrip("0"))
+        return 10**digits > _ODDS * len(distances) and any(x < 1 for x in distances.values())
 
     def mask_data(self, value: Any, depth: int = 20) -> Any:
         """Mask the strings in a value. Another object that shows a secret becomes masked text."""
@@ -87,8 +114,8 @@ class Masker:
         return value
 
 
-def _texts(values: list[Any]) -> Iterator[str]:
-    """Yield the text of each string and number inside the values, which this consumes."""
+def _scalars(values: list[Any]) -> Iterator[str | float]:
+    """Yield each string and number inside the values, which this consumes."""
     seen: dict[int, object] = {}
     while values:
         value = values.pop()
@@ -105,7 +132,7 @@ def _texts(values: list[Any]) -> Iterator[str]:
         elif isinstance(value, list | tuple | set | frozenset):
             values += value
         elif isinstance(value, int | float):
-            yield str(value)
+            yield value
         else:
             with suppress(Exception):  # the user's own class
                 yield str(value)
@@ -119,6 +146,6 @@ def _spellings(text: str) -> set[str]:
         return {text}
     encoded = text.encode("utf-8", "replace")
     forms = {text, repr(text)[1:-1], repr(encoded)[2:-1], json.dumps(text)[1:-1]}
-    forms |= {quote(encoded), quote(encoded, safe=""), quote_plus(encoded)}
+    forms |= {encoded.decode(), quote(encoded), quote(encoded, safe=""), quote_plus(encoded)}
     forms |= {line.strip() for line in text.splitlines()}  # a traceback may indent each line
     return {form for form in forms if len(form.strip()) >= _MIN_CHARS}

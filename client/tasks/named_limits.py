@@ -14,8 +14,6 @@ from timeball.client.messages import DeclaredLimit, LimitUse, RateLimit
 from timeball.client.messages.validation import validated
 from timeball.client.tasks.arguments import Parameters
 
-_HIDE_KEYS = "declare the limit with sensitive=True, so that only digests of its keys are sent"
-
 
 class LimitMethods:
     """A base of `App`."""
@@ -68,15 +66,9 @@ def is_reload(spec: object, earlier: object) -> bool:
 def check_limits(limits: object, parameters: Parameters, task: str) -> None:
     """Raise TypeError if a limit names an argument that the task lacks, or would reveal one."""
     for limit in as_limits(limits):
-        if not isinstance(limit, Limit):
-            continue
-        limit.check_arguments(parameters.signature, task)
-        for name in limit.key_arguments:
-            if name in parameters.sensitive and not limit.sensitive:
-                raise TypeError(
-                    f"task {task!r}: the key of limit {limit.name!r} would show the sensitive "
-                    f"argument {name!r}; {_HIDE_KEYS}"
-                )
+        if isinstance(limit, Limit):
+            limit.check_arguments(parameters.signature, task)
+            limit.check_sensitive(parameters.sensitive, task)
 
 
 def limits_of_call(
@@ -96,15 +88,8 @@ def limits_of_call(
                 f"limit {limit.name!r} uses the argument {name!r}, which is another step's output "
                 "and so not known yet; use with_options(limits=...), or run.acquire in the task"
             )
-    uses = resolve_limits(limits, arguments)
-    if parameters.sensitive:
-        masker = Masker(parameters.sensitive, arguments)
-        for limit, use in zip(limits, uses, strict=True):
-            if not getattr(limit, "sensitive", False) and masker.mask(use.key) != use.key:
-                raise TypeError(
-                    f"the key of limit {use.name!r} would show a sensitive argument; {_HIDE_KEYS}"
-                )
-    return uses
+    names = parameters.sensitive
+    return resolve_limits(limits, arguments, Masker(names, arguments) if names else None)
 
 
 def with_call_limits(

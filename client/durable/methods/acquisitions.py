@@ -46,7 +46,7 @@ def uses_of(
 ) -> tuple[LimitUse, ...]:
     """Return keys and costs, which may depend on the task's arguments and on `more`."""
     if context.task_call is None:
-        return resolve_limits(limits, more or None)
+        return resolve_limits(limits, more or None, context.masker())
     parameters, arguments = context.task_call
     return limits_of_call(limits, parameters, {**arguments, **more})
 

@@ -217,34 +217,31 @@ def _uses(
     definition: TaskDefinition, stated: tuple[LimitUse, ...], arguments: dict[str, Any]
 ) -> tuple[LimitUse, ...]:
     hidden = {limit.name for limit in definition.limits if limit.sensitive}
-    uses = [
-        replace(use, key=Limit(use.name, sensitive=use.name in hidden).key(use.key).use().key)
-        for use in stated
-    ]
-    masker = Masker(definition.sensitive, arguments)
+    masker = Masker(definition.sensitive, arguments) if definition.sensitive else None
+    given = [Limit(x.name, sensitive=x.name in hidden).key(x.key).cost(x.cost) for x in stated]
+    try:
+        uses = [limit.use(masker=masker) for limit in given]
+    except TypeError as error:
+        raise InvalidRequest.at("limits", str(error)) from None
     replaced = {use.name for use in stated}
-    uses += [_use(limit, arguments) for limit in definition.limits if limit.name not in replaced]
-    for use in uses:
-        if use.name not in hidden and masker.mask(use.key) != use.key:
-            detail = f"the key of limit {use.name!r} would show a sensitive argument"
-            raise InvalidRequest.at("limits", detail)
+    uses += [_use(one, arguments, masker) for one in definition.limits if one.name not in replaced]
     if len(uses) > messages.MAX_JOB_LIMITS:
         raise InvalidRequest.at("limits", f"a job has at most {messages.MAX_JOB_LIMITS} limits")
     return tuple(uses)
 
 
-def _use(declared: TaskLimit, arguments: dict[str, Any]) -> LimitUse:
+def _use(declared: TaskLimit, arguments: dict[str, Any], masker: Masker | None) -> LimitUse:
     remedy = f'pass "limits": [{{"name": "{declared.name}", "key": …, "cost": …}}]'
     if declared.computed:
         detail = f"the task's code computes the key or the cost of limit {declared.name!r}"
         raise InvalidRequest.at("limits", f"{detail}, which the cluster cannot; {remedy}")
-    limit = Limit(declared.name, sensitive=declared.sensitive)
-    limit = limit.cost(declared.cost_from or declared.cost)
+    # The fixed key of a sensitive limit is declared as its digest.
+    limit = Limit(declared.name, sensitive=declared.sensitive and bool(declared.key_from))
+    limit = limit.per(declared.key_from) if declared.key_from else limit.key(declared.key)
     try:
-        use = (limit.per(declared.key_from) if declared.key_from else limit).use(_keys(arguments))
+        return limit.cost(declared.cost_from or declared.cost).use(_keys(arguments), masker)
     except (TypeError, OverflowError) as error:
         raise InvalidRequest.at("args", f"{error}; or {remedy}") from None
-    return use if declared.key_from else replace(use, key=declared.key)
 
 
 def _keys(value: Any) -> Any:
