@@ -31,6 +31,7 @@ the current request, and reacts to the response.
 | 0.15.0 | declines | runs the job, which fails | `worker.reporter` |
 | 0.15.0 | `tags` in a worker's description | omits them | `worker.registration` |
 | 0.15.0 | `limits` in a declaration | omits them, and reports them as refused | `api.queues` |
+| 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

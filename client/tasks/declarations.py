@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.definitions.canonical import digest
 from timeball.client.definitions.named_limits import Limit, as_limits
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
@@ -24,7 +25,6 @@ from timeball.client.messages import (
     clip,
 )
 from timeball.client.messages.validation import validated
-from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.schemas import schema_of
 from timeball.client.transport.flow import encode_request

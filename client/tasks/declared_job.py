@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.compatibility.older_servers import lacks_route
+from timeball.client.definitions.canonical import digest, job_fingerprints
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import (
@@ -29,7 +28,7 @@ from timeball.client.messages import (
 from timeball.client.messages.schedule_list import app_module
 from timeball.client.messages.schedules import UNSTATED_OVERLAP
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.transport.flow import encode_request
+from timeball.client.transport.flow import encode, encode_request
 
 S = TypeVar("S")
 
@@ -37,6 +36,7 @@ DECLARABLE = frozenset({"schedule", *JobKeywords.__annotations__})
 """The options that a declared job can have."""
 
 _MAX_NAME = 64
+_IN_EFFECT = ("unchanged", "ended")
 _IDENTITY = ("queue", "schedule", "partition_key", "concurrency_key")
 """A submit that changes one of these options, or `requires`, asks for a job of its own."""
 
@@ -74,8 +74,35 @@ def declared_job(
 ) -> DeclaredJob:
     """Declare a call with a task's options. Raises InvalidRequest, TypeError or ValueError."""
     job = _definition(call, given)
-    content = msgspec.msgpack.encode((module, encode_request(job)))
-    return DeclaredJob(name or name_of(job.queue, call.task), module, digest(content), job)
+    encode_request(job)  # its error names the field that cannot be encoded
+    fingerprint = job_fingerprints(module, job, encode)[0]
+    return DeclaredJob(name or name_of(job.queue, call.task), module, fingerprint, job)
+
+
+async def with_stored_fingerprints(
+    client: Client, jobs: Sequence[DeclaredJob]
+) -> tuple[DeclaredJob, ...]:
+    """Give each job the equivalent fingerprint that the cluster knows, if there is one.
+
+    With any other, the job would count as new code, and undo what operators have done. Dry runs
+    find it on nodes of every release. The stored one stays valid for older workers.
+    """
+    found = {job.name: job for job in jobs}
+    untried = {job.name: _equivalent_fingerprints(job) for job in jobs}
+    while probes := tuple(
+        replace(found[name], fingerprint=rest.pop(0)) for name, rest in untried.items() if rest
+    ):
+        results = await client.declare_schedules(ScheduleDeclaration(probes, dry_run=True))
+        for probe, result in zip(probes, results, strict=True):
+            if result.status in (*_IN_EFFECT, "superseded"):
+                found[probe.name] = probe
+            if result.status in _IN_EFFECT:
+                del untried[probe.name]
+    return tuple(found[job.name] for job in jobs)
+
+
+def _equivalent_fingerprints(declared: DeclaredJob) -> list[str]:
+    return job_fingerprints(declared.module, declared.job, encode)
 
 
 async def submit_declared(
@@ -95,11 +122,12 @@ async def submit_declared(
         if all(getattr(put, n) == getattr(forms[0].job, n) for n in (*_IDENTITY, "requires")):
             try:
                 with suppress(InvalidRequest, Conflict):  # the create reports what is invalid
-                    declared = replace(forms[0], job=put)
+                    known = await with_stored_fingerprints(client, forms)
+                    declared = replace(known[0], job=put)
                     if len(forms) > 1:
-                        probe = ScheduleDeclaration(tuple(forms), dry_run=True)
-                        found = form_in_use(forms, await client.declare_schedules(probe))
-                        declared = declared if found is forms[0] else found
+                        probe = ScheduleDeclaration(known, dry_run=True)
+                        found = form_in_use(known, await client.declare_schedules(probe))
+                        declared = declared if found is known[0] else found
                     request = ScheduleDeclaration((declared,), submit=True)
                     (result,) = await client.declare_schedules(request)
                     if result.job is not None:
@@ -149,8 +177,3 @@ def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     for name in options.keys() & {"tags", "requires"}:
         options[name] = tuple(sorted(options[name]))  # a set's order differs between processes
     return normalized(JobPut(payload=payload, **options))
-
-
-def digest(content: bytes) -> str:
-    """Return a hash of 16 hexadecimal digits."""
-    return hashlib.blake2b(content, digest_size=8).hexdigest()

@@ -22,6 +22,7 @@ from timeball.client.tasks.declared_job import (
     name_of,
     owner_module,
     undeclarable,
+    with_stored_fingerprints,
 )
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
@@ -95,7 +96,12 @@ class PeriodicTasks:
             yield _Entry(task, each.name, (_declared_job(task, each),))
 
     async def resolve(self, client: Client) -> ScheduleDeclaration:
-        """Return the request, adapted to what earlier versions of the code have declared.
+        """Return the request, adapted to what earlier versions of the code have declared."""
+        request = await self._resolve_names(client)
+        return replace(request, jobs=await with_stored_fingerprints(client, request.jobs))
+
+    async def _resolve_names(self, client: Client) -> ScheduleDeclaration:
+        """Choose the names of the jobs and of the modules.
 
         A renamed task keeps the job of its alias, which would otherwise run beside a new one. An
         app vouches for its modules that have been deleted, but not for those that this process
@@ -111,6 +117,7 @@ class PeriodicTasks:
             dry_run=True,
         )
         try:
+            probe = replace(probe, jobs=await with_stored_fingerprints(client, probe.jobs))
             results = await client.declare_schedules(probe)
         except InvalidRequest:
             return self.request  # which is rejected too, with the position of the invalid job

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
+from timeball.client.definitions.canonical import digest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, check_importable
 from timeball.client.messages import (
@@ -17,7 +18,6 @@ from timeball.client.messages import (
 )
 from timeball.client.tasks.app import App
 from timeball.client.tasks.batch import BatchTask
-from timeball.client.tasks.declared_job import digest
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
 

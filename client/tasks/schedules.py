@@ -10,6 +10,7 @@ from typing import Any, Generic, NamedTuple, ParamSpec, cast
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
+from timeball.client.definitions.canonical import digest
 from timeball.client.definitions.times import caller_level, normalized
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
@@ -28,13 +29,7 @@ from timeball.client.messages.schedule_list import MAX_OWNER
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
-from timeball.client.tasks.declared_job import (
-    DECLARABLE,
-    digest,
-    name_of,
-    undeclarable,
-    without_pile_up,
-)
+from timeball.client.tasks.declared_job import DECLARABLE, name_of, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import warn_if_seconds
 

@@ -58,13 +58,12 @@ class Declarer:
             return
         for reason in periodic.skipped:
             log.warning("%s", reason)
-        request, resolved = periodic.request, False
+        request, resolved = replace(periodic.request, force=self.force), False
         delay_s: float = FIRST_RETRY_S
         while request.jobs or request.modules:
             try:
                 if not resolved:
-                    request = replace(await periodic.resolve(self._client), force=self.force)
-                    resolved = True
+                    request = replace(await periodic.resolve(self._client), force=request.force)
                 results = await self._client.declare_schedules(request)
             except TimeballError as error:
                 if request.jobs:
@@ -73,6 +72,8 @@ class Declarer:
                 delay_s = min(2 * delay_s, INTERVAL_S)
             else:
                 self._log_results(results)
+                # A worker of another release may have stored its fingerprint of the same code.
+                resolved = all(result.status != "superseded" for result in results)
                 request = replace(request, force=False)
                 delay_s, self._last_error = FIRST_RETRY_S, ""
                 await asyncio.sleep(INTERVAL_S)

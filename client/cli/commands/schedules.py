@@ -173,10 +173,10 @@ def declare(
 
     async def send(client: Client) -> list[DeclarationResult]:
         with located_errors(periodic):
+            limits = await send_limits(client)  # first, because a job's cost must fit its limit
             request = await periodic.resolve(client)
             request = replace(request, force=True, prune=prune, dry_run=dry_run)
             own = (*(request.queues or ()), *queues)
-            limits = await send_limits(client)  # first, because a job's cost must fit its limit
             results = await client.declare_schedules(replace(request, queues=own))
             return results + limits + await send_tasks(client)
 

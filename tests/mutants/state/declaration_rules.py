@@ -8,6 +8,22 @@ QUEUES = "cluster/api/endpoints/declarations/queues.py"
 
 RULES = (
     Mutant(
+        "declared-job-ignores-stored-fingerprint",
+        "An upgrade of the workers changes no schedule.",
+        "client/tasks/declared_job.py::with_stored_fingerprints",
+        "found[probe.name] = probe",
+        "pass",
+        ["test_worker_upgrade_and_rollback_change_no_schedule"],
+    ),
+    Mutant(
+        "declared-job-of-older-worker-is-new",
+        "A worker of another release changes no schedule.",
+        "cluster/api/writes/declarations/code.py::_with_stored_fingerprint",
+        "if stored in equivalent:",
+        "if False:",
+        ["test_node_treats_the_fingerprints_of_all_releases_as_equal"],
+    ),
+    Mutant(
         "declared-queue-undoes-operator",
         "No deploy lifts a limit that an operator has set.",
         "cluster/state/apply/declarations.py::declare_queue",

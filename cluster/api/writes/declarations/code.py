@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from timeball.client import messages
+from timeball.client.definitions.canonical import job_fingerprints
 from timeball.client.definitions.schedule_rules import owner_conflict
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
@@ -80,6 +81,8 @@ class CodeReconciler:
             return _leave(name, "refused", job, conflict)
         if self._body.submit and job is not None:
             return _leave(name, "unchanged" if owner_of(job) else "refused", job)
+        if known is not None and known.fingerprint != declared.fingerprint:
+            declared = _with_stored_fingerprint(declared, known)
         if known is not None and not (force or self._body.submit):
             if declared.fingerprint == known.fingerprint:
                 self._confirm(name)
@@ -248,6 +251,21 @@ class CodeReconciler:
     def _confirm(self, name: str) -> None:
         if not self._body.dry_run:
             self._holds.confirm(name)
+
+
+def _with_stored_fingerprint(declared: DeclaredJob, known: Declaration) -> DeclaredJob:
+    """Recognise the same code in a worker whose release computes another fingerprint."""
+    try:
+        payload = decode_value(declared.job.payload, "payload")
+        job = msgspec.structs.replace(declared.job, payload=payload, steps=None)
+        equivalent = job_fingerprints(declared.module, job)
+    except (TimeballError, OverflowError, RecursionError):
+        return declared  # planning the put reports what is invalid
+    if declared.fingerprint in equivalent:
+        for stored in (known.fingerprint, *known.superseded):
+            if stored in equivalent:
+                return msgspec.structs.replace(declared, fingerprint=stored)
+    return declared
 
 
 def _leave(name: str, status: DeclarationStatus, job: Job | None, detail: str = "") -> Step:

@@ -1,0 +1,113 @@
+"""A worker of another release changes no schedule, whichever release stored the fingerprint."""
+
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+
+from compatibility.digests.schedules_app import TASKS, cancelled
+from timeball.client import Worker
+from timeball.client.tasks.periodic import PeriodicTasks
+from timeball.client.testing import VirtualCluster
+from timeball.cluster.api.encoding.codec import LARGE_BODY_BYTES
+from timeball.cluster.api.writes.declarations import code
+
+FINGERPRINTS = {
+    "0.4.0-0.14.0": "bee5e06a572bb4f2 b3de6734210def3a 43175b11f9012d26 9cbb63289ccac2c0",
+    "0.15.0-0.16.0": "666781db0536a7c1 83a05f0fbfcc5fd4 566f6e1193e3943b 5442d5507b49c636",
+}
+"""What the workers of these releases send for `TASKS`."""
+AS_LEFT = ["ended", "unchanged", "unchanged", "ended"]
+each_pair = pytest.mark.parametrize(("first", "second"), list(permutations(FINGERPRINTS)))
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def older_node(monkeypatch):
+    """A node before 0.17.0 compares fingerprints as text."""
+    monkeypatch.setattr(code, "job_fingerprints", lambda *_: ())
+
+
+async def declare_as(release, client, others=()):
+    request = replace(PeriodicTasks(TASKS).request, others=others)
+    pairs = zip(request.jobs, FINGERPRINTS[release].split(), strict=True)
+    jobs = tuple(replace(job, fingerprint=fingerprint) for job, fingerprint in pairs)
+    return [each.status for each in await client.declare_schedules(replace(request, jobs=jobs))]
+
+
+async def operate(cluster, client):
+    """Cancel, edit, pause and finish a schedule each. Return all jobs."""
+    ids = {view.name: view.job_id async for view in client.schedules()}
+    await client.cancel(ids["default.cancelled"])
+    await client.update_job(ids["default.edited"], priority=9)
+    await client.pause_job(ids["default.paused"])
+    worker = Worker(client)
+    worker.serve("default", succeed)
+    async with worker:
+        await cluster.advance(seconds=3)
+    return await jobs_of(client)
+
+
+async def succeed(_context): ...
+
+
+async def jobs_of(client):
+    return [(job.job_id, job.state, job.version, job.priority) async for job in client.jobs()]
+
+
+@pytest.mark.parametrize("release", FINGERPRINTS)
+async def test_worker_upgrade_and_rollback_change_no_schedule(cluster, older_node, release):
+    client = cluster.client()
+    await declare_as(release, client)
+    before = await operate(cluster, client)
+    async with Worker(client, tasks=TASKS):
+        await cluster.advance(seconds=20)
+        assert await jobs_of(client) == before
+        assert await declare_as(release, client) == AS_LEFT
+    await cluster.advance(minutes=3)
+    assert await declare_as(release, client) == AS_LEFT
+
+
+@each_pair
+async def test_node_treats_the_fingerprints_of_all_releases_as_equal(cluster, first, second):
+    client = cluster.client()
+    await declare_as(first, client)
+    before = await operate(cluster, client)
+    assert await declare_as(second, client) == AS_LEFT
+    assert await jobs_of(client) == before
+
+
+@each_pair
+async def test_worker_follows_when_an_older_worker_replaces_the_fingerprint(
+    cluster, older_node, first, second
+):
+    client = cluster.client()
+    await declare_as(first, client)
+    async with Worker(client, tasks=TASKS):
+        await cluster.advance(seconds=3)
+        await declare_as(second, client)
+        before = await operate(cluster, client)
+        await cluster.advance(minutes=3)
+    assert await jobs_of(client) == before
+
+
+@pytest.mark.parametrize("release", FINGERPRINTS)
+async def test_submit_of_a_periodic_task_keeps_the_stored_fingerprint(cluster, older_node, release):
+    client = cluster.client()
+    await declare_as(release, client)
+    await operate(cluster, client)
+    await cancelled.submit(client)
+    assert (await declare_as(release, client))[0] == "unchanged"
+
+
+async def test_node_recognises_the_other_fingerprint_in_a_large_request(cluster):
+    client = cluster.client()
+    await declare_as("0.4.0-0.14.0", client)
+    await operate(cluster, client)
+    others = tuple(f"{number:064}" for number in range(LARGE_BODY_BYTES // 64))
+    assert await declare_as("0.15.0-0.16.0", client, others) == AS_LEFT
