@@ -24,8 +24,8 @@ from timeball.cluster.history.letter_records import exclusive_letters, may_repla
 from timeball.cluster.history.replays import MAX_ARCHIVED, replay_of
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.archived_letters import letters_moved
-from timeball.cluster.state.bulk import obstacles, steps
+from timeball.cluster.state.archived.dead_letters import letters_moved
+from timeball.cluster.state.features.bulk import obstacles, steps
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import bulk
 from timeball.cluster.state.schema.bulk import BulkAction

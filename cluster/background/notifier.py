@@ -16,7 +16,7 @@ from timeball.cluster.background.notifications import Composer
 from timeball.cluster.derived.failures import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.apply.notification_rules import is_on_its_way
+from timeball.cluster.state.features.notifications import is_on_its_way
 from timeball.cluster.state.schema.notifications import (
     COUNTED,
     MAX_SUBJECTS,

@@ -18,7 +18,7 @@ from timeball.cluster.history.replays import MAX_ARCHIVED
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import QueueScope, ScopedCall
-from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
 from timeball.cluster.wire.ids import has_state

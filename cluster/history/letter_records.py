@@ -21,7 +21,7 @@ from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.apply.durable.endings import call_outcome
-from timeball.cluster.state.archived_letters import PART_BYTES, max_parts, staging
+from timeball.cluster.state.archived.dead_letters import PART_BYTES, max_parts, staging
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord

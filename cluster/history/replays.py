@@ -1,4 +1,4 @@
-"""Builds the operations that replay or purge dead letters (see `state.archived_letters`)."""
+"""Builds the operations that replay or purge dead letters (see `state.archived`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from timeball.cluster.history.dead_pages import Letter
 from timeball.cluster.history.letter_records import may_replay_run, record_of
 from timeball.cluster.history.lookups import may_see_workflow, required
 from timeball.cluster.services.scope import FOREIGN_LIMIT, NO_JOB, ScopedCall
-from timeball.cluster.state.archived_letters import PART_BYTES
+from timeball.cluster.state.archived.dead_letters import PART_BYTES
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.operations import (

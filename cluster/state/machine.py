@@ -8,19 +8,15 @@ state, byte for byte (`digest`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import archived_letters, continuations
 from timeball.cluster.state.apply import (
-    admin,
-    admission,
     budget,
-    checkpoints,
-    children,
     dead_letters,
     deadlines,
     declines,
@@ -29,24 +25,32 @@ from timeball.cluster.state.apply import (
     job_updates,
     jobs,
     leases,
-    named_limits,
-    notification_rules,
-    outbox,
+    limit_usage,
     pauses,
     queues,
     receipts,
     rewind,
-    suspension,
     timetables,
+)
+from timeball.cluster.state.apply.durable import backpressure, overdraft, pins
+from timeball.cluster.state.apply.durable.tables import annotate
+from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
+from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
+from timeball.cluster.state.apply.retention import trim
+from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
+from timeball.cluster.state.archived import continuations
+from timeball.cluster.state.archived import dead_letters as archived_letters
+from timeball.cluster.state.features import (
+    api_keys,
+    audit,
+    declarations,
+    named_limits,
+    notifications,
+    outbox,
     workers,
 )
-from timeball.cluster.state.apply.declarations import declare_job, declare_queue, declare_task
-from timeball.cluster.state.apply.durable import overdraft, pins, room
-from timeball.cluster.state.apply.durable.tables import annotate
-from timeball.cluster.state.apply.retention import trim
-from timeball.cluster.state.apply.send_or_start import send_or_start
-from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
-from timeball.cluster.state.bulk import steps as bulk_steps
+from timeball.cluster.state.features.bulk import steps as bulk_steps
+from timeball.cluster.state.hooks import Feature, Rule
 from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
@@ -68,7 +72,20 @@ from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.snapshot import loader, writer
+from timeball.cluster.state.snapshot.sections import SectionTable
 from timeball.cluster.state.store import Store
+
+FEATURES: Final[Sequence[Feature]] = (
+    api_keys.FEATURE,
+    audit.FEATURE,
+    bulk_steps.FEATURE,
+    declarations.FEATURE,
+    named_limits.FEATURE,
+    notifications.FEATURE,
+    outbox.FEATURE,
+    workers.FEATURE,
+)
+SECTIONS: Final = SectionTable([section for feature in FEATURES for section in feature.sections])
 
 
 @dataclass
@@ -167,8 +184,13 @@ def _apply_once(store: Store, operation: operations.Idempotent) -> Recorded:
     return receipts.apply_once(store, operation, _RULES[type(operation.operation)])
 
 
-def _apply_audited(store: Store, operation: operations.Audited) -> object:
-    return admin.apply_audited(store, operation, _RULES)
+def _rewind_log_time(store: Store, operation: operations.RewindLogTime) -> int:
+    from_ms = store.log_time_ms
+    rewound_ms = rewind.rewind_log_time(store, operation)
+    for feature in FEATURES:
+        if rewound_ms and feature.rewind is not None:
+            feature.rewind(store, from_ms)
+    return rewound_ms
 
 
 def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
@@ -178,7 +200,7 @@ def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
     return result
 
 
-_RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
+_RULES: Final[dict[type, Rule]] = {
     operations.CreateJobs: jobs.create_jobs,
     operations.CancelJobs: jobs.cancel_jobs,
     operations.Claim: leases.claim,
@@ -190,7 +212,6 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Release: leases.release,
     operations.Decline: declines.decline,
     operations.MoveRuns: pins.move_runs,
-    operations.DrainVersion: pins.drain_version,
     operations.Expire: leases.expire,
     operations.AdvanceTimetables: timetables.advance_timetables,
     operations.Replay: dead_letters.replay,
@@ -209,14 +230,9 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.SkipExpired: executions.skip_expired,
     operations.CancelOverdue: deadlines.cancel_overdue,
     operations.SetPaused: pauses.set_paused,
-    operations.InstructWorker: workers.instruct_worker,
-    operations.RewindLogTime: rewind.rewind_log_time,
+    operations.RewindLogTime: _rewind_log_time,
     operations.Idempotent: _apply_once,
-    operations.Audited: _apply_audited,
     operations.Scoped: _apply_scoped,
-    operations.DeclareJob: declare_job,
-    operations.CreateApiKey: admin.create_api_key,
-    operations.RevokeApiKey: admin.revoke_api_key,
     operations.UploadGraph: graphs.upload_graph,
     operations.CreateWorkflow: lifecycle.create_workflow,
     operations.CancelWorkflow: lifecycle.cancel_workflow,
@@ -227,15 +243,6 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.ReplayArchived: archived_letters.replay_archived,
     operations.PurgeArchived: archived_letters.purge_archived,
     operations.StageLetter: archived_letters.stage_letter,
-    operations.SendRow: outbox.send_row,
-    operations.ReleaseRows: outbox.release_rows,
-    operations.StartBulk: bulk_steps.start,
-    operations.StepBulk: bulk_steps.step,
-    operations.StopBulk: bulk_steps.stop,
-    operations.PutNotificationRule: notification_rules.put_rule,
-    operations.DeleteNotificationRule: notification_rules.delete_rule,
-    operations.SendTestNotification: notification_rules.send_test,
-    operations.Notify: notification_rules.notify,
     operations.WriteCheckpoints: checkpoints.write_checkpoints,
     operations.SendMessage: checkpoints.send_message,
     operations.SendOrStart: send_or_start,
@@ -243,16 +250,10 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.EndSleep: suspension.end_sleep,
     operations.Annotate: annotate,
     operations.ContinueExecution: continuations.continue_execution,
-    operations.DeclareQueue: declare_queue,
-    operations.DeclareTask: declare_task,
-    operations.DeclareLimit: named_limits.declare_limit,
-    operations.ConfigureLimit: named_limits.configure_limit,
-    operations.HoldLimit: named_limits.hold_limit,
-    operations.DeleteLimit: named_limits.delete_limit,
-    operations.ServeQueues: workers.serve_queues,
-    operations.UseStores: workers.use_stores,
-    operations.ResetStores: workers.reset_stores,
 }
+for _feature in FEATURES:
+    _RULES.update(_feature.rules)
+    _RULES.update({kind: partial(rule, _RULES) for kind, rule in _feature.wrappers.items()})
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -323,7 +324,7 @@ class StateMachine(StateReader):
 
     def capacity(self, execution: Execution, need: Need) -> int:
         """Return how many executions with this need may run at once, if this one is among them."""
-        return room.capacity(self._store, execution, need)
+        return backpressure.capacity(self._store, execution, need)
 
     def needed_by_holders(self) -> list[Execution]:
         """Return the holders of the overdraft, and all executions that they wait for."""
@@ -332,7 +333,7 @@ class StateMachine(StateReader):
 
     def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
         """Return the keys of named limits that do not allow a scheduled execution's next lease."""
-        return admission.obstacles_of(self._store, execution, now_ms)
+        return limit_usage.obstacles_of(self._store, execution, now_ms)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""
@@ -359,13 +360,13 @@ class StateMachine(StateReader):
         Entries may be applied while it is read. Read it to the end or close it. Several snapshots
         may be in progress at once.
         """
-        dump = writer.SnapshotWriter(self._store)
+        dump = writer.SnapshotWriter(self._store, SECTIONS)
         dump.attach()
         return dump
 
     def records(self) -> writer.SnapshotWriter:
         """Like `dump`, but yield each encoded record whole, for a search of its bytes."""
-        records = writer.SnapshotWriter(self._store, whole_records=True)
+        records = writer.SnapshotWriter(self._store, SECTIONS, whole_records=True)
         records.attach()
         return records
 
@@ -387,7 +388,7 @@ class StateMachine(StateReader):
 
     def loading(self) -> loader.SnapshotLoader:
         """Start loading a snapshot incrementally. The current state stays in use meanwhile."""
-        return loader.SnapshotLoader(self._replace_store, self.supported_level)
+        return loader.SnapshotLoader(SECTIONS, self._replace_store, self.supported_level)
 
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""
@@ -398,4 +399,4 @@ class StateMachine(StateReader):
 
     def digest(self) -> str:
         """Return the BLAKE2b hash of a snapshot, in hex. Equal states have equal digests."""
-        return writer.digest(self._store)
+        return writer.digest(self._store, SECTIONS)

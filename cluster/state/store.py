@@ -1,6 +1,6 @@
 """All replicated records, the indexes derived from them, and lookups.
 
-The rules that change them are in `apply`.
+The rules that change them are in `apply`, `archived` and `features`.
 """
 
 # Compiled with mypyc.
@@ -138,7 +138,7 @@ class Store:
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.store_uses: dict[tuple[str, str], StoreUse] = {}
         self.served: dict[str, None] = {}
-        """The queues that have ever had a worker; see `apply.workers`."""
+        """The queues that have ever had a worker; see `features.workers`."""
         self.draining_versions: dict[str, None] = {}
         """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()

@@ -14,7 +14,7 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.writes.admin import record_action
 from timeball.cluster.raft.errors import NotLeader
-from timeball.cluster.state.apply.audit import queues_of
+from timeball.cluster.state.features.audit import queues_of
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import Span
 from timeball.cluster.state.schema import feature_levels

@@ -21,7 +21,7 @@ from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.background.selection import Selection
 from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.scope import NO_JOB
-from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.indexes.memory import BULK_PART
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, feature_levels

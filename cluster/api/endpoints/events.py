@@ -38,7 +38,7 @@ from timeball.cluster.derived.event_log import EventReader, LoggedEvent, Positio
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.bulk.steps import AUDITED_AS
+from timeball.cluster.state.features.bulk.steps import AUDITED_AS
 from timeball.cluster.state.model.events import RETRY, EventKind, RawEvent
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id

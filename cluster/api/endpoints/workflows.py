@@ -36,7 +36,7 @@ from timeball.cluster.api.writes.workflow_graphs import parse_graph, upload_draf
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.history.letter_records import exclusive_letters, family_of
 from timeball.cluster.services.scope import FOREIGN_LIMIT
-from timeball.cluster.state.archived_letters import letters_moved
+from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus

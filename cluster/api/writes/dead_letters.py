@@ -32,7 +32,7 @@ from timeball.cluster.history.replays import (
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import PARTLY_APPLIED
 from timeball.cluster.services.scope import NO_JOB
-from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
+from timeball.cluster.state.archived.dead_letters import LettersMoved, letters_moved
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema import feature_levels

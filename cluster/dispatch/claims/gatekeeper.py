@@ -32,7 +32,7 @@ from timeball.cluster.dispatch.claims.lanes import (
 )
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
-from timeball.cluster.state.apply.admission import uses_of
+from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import key_right

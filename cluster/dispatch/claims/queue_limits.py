@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, LaneEntry
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.leases.tracker import HELD
-from timeball.cluster.state.apply.admission import uses_of
+from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine

@@ -14,8 +14,8 @@ from itertools import islice
 from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import HELD
+from timeball.cluster.state.apply.durable.backpressure import AMPLE
 from timeball.cluster.state.apply.durable.overdraft import SMALL_BYTES, has_waited
-from timeball.cluster.state.apply.durable.room import AMPLE
 from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Job

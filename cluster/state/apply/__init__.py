@@ -1,1 +1,1 @@
-"""Applies log operations to the store, one module per family of operations."""
+"""The life of jobs and executions, one module per family of log operations."""

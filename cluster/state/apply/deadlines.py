@@ -10,7 +10,7 @@ clean-up gets its own time, and an attempt that succeeds before it can be stoppe
 
 from __future__ import annotations
 
-from timeball.cluster.state.apply import cleanup, jobs, timetables
+from timeball.cluster.state.apply import cancellation, jobs, timetables
 from timeball.cluster.state.model.records import DEADLINE_EXCEEDED, Execution
 from timeball.cluster.state.schema.operations import CancelOverdue
 from timeball.cluster.state.store import Store
@@ -33,6 +33,6 @@ def cancel_if_overdue(store: Store, execution: Execution) -> bool:
     if execution.job.recurrence is None:
         jobs.cancel_job(store, execution.job.id, why=DEADLINE_EXCEEDED)
     else:
-        cleanup.cancel(store, execution, DEADLINE_EXCEEDED)
+        cancellation.cancel(store, execution, DEADLINE_EXCEEDED)
         timetables.died(store, execution)
     return True

@@ -11,7 +11,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases
-from timeball.cluster.state.apply.admission import uses_of
+from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, EarlyClaim
 from timeball.cluster.state.store import Store

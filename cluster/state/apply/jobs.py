@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple, replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply import budget, cleanup
+from timeball.cluster.state.apply import budget, cancellation
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
 from timeball.cluster.state.apply.durable import endings
 from timeball.cluster.state.apply.executions import add_execution, free_key_if_idle
@@ -422,7 +422,7 @@ def cancel_job(store: Store, job_id: int, force: bool = False, why: str = "") ->
     for execution in store.executions_of(job):
         store.will_change(execution)
         if execution.state not in TERMINAL:
-            cleanup.cancel(store, execution, why, force=force)
+            cancellation.cancel(store, execution, why, force=force)
         elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
             endings.skip_cleanups_of_children(store, execution.table)
     free_key_if_idle(store, job)

@@ -21,10 +21,9 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.apply import cleanup, deadlines
-from timeball.cluster.state.apply.admission import admit, give_back, note_start
+from timeball.cluster.state.apply import cancellation, deadlines
 from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import pins, room, streams
+from timeball.cluster.state.apply.durable import backpressure, pins, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
 from timeball.cluster.state.apply.executions import (
     CLEANUP_FAILED,
@@ -33,6 +32,7 @@ from timeball.cluster.state.apply.executions import (
     lease_execution,
     reschedule,
 )
+from timeball.cluster.state.apply.limit_usage import admit, give_back, note_start
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
@@ -294,7 +294,7 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
             _fail(store, replace(failure, started_ms=started_ms, output=output))
             return verdict
         if execution.table is not None:
-            room.charge_result(store, execution, len(result))
+            backpressure.charge_result(store, execution, len(result))
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
     if len(output) > 0:
@@ -305,11 +305,11 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
 
 
 def result_verdict(store: Store, execution: Execution, result: bytes) -> ItemResult:
-    """Return `ACCEPTED` if there is room for a result; see `room.result_verdict`."""
+    """Return `ACCEPTED` if there is room for a result; see `backpressure.result_verdict`."""
     is_kept = execution.table is not None or execution.job.id in store.workflows.steps_by_job
     if len(result) <= _SMALL_RESULT or not is_kept:
         return _ACCEPTED
-    return room.result_verdict(store, execution, len(result))
+    return backpressure.result_verdict(store, execution, len(result))
 
 
 def check_success(store: Store, item: Success) -> ItemResult:
@@ -448,7 +448,7 @@ def _release_attempt(store: Store, execution: Execution, due_ms: int = 0) -> Non
         due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
     refund_attempt(store, execution, Outcome.RELEASED, 0, b"")
     if execution.cancel_requested and not execution.cleans_up:
-        cleanup.resume_or_end(store, execution, TransitionEvent.RELEASE)
+        cancellation.resume_or_end(store, execution, TransitionEvent.RELEASE)
     else:
         reschedule(store, execution, TransitionEvent.RELEASE, due_ms)
         shed_details(store, execution)
@@ -536,7 +536,7 @@ def _retry_or_die(
     policy = retry_of(execution)
     reason = _dead_reason(policy, execution, attempt, non_retryable)
     if execution.cancel_requested and not execution.cleans_up:
-        cleanup.resume_or_end(store, execution, event)
+        cancellation.resume_or_end(store, execution, event)
     elif reason and execution.cancel_requested:
         give_up_cleanup(store, execution, event, CLEANUP_FAILED)
     elif reason:

@@ -4,7 +4,7 @@ Every limit is checked against counts that all nodes derive from the log, so it 
 leader change. The leader also predicts the limits (see `dispatch.claims.queue_limits`), to avoid
 proposing claims that would be refused.
 
-A rate limit counts starts: every lease except a resumption. See `admission` for the leases that
+A rate limit counts starts: every lease except a resumption. See `limit_usage` for the leases that
 give theirs back.
 """
 

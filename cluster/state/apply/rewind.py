@@ -5,8 +5,8 @@ present or before. So every such timestamp becomes the present. That keeps their
 ends no delay, backoff, key window or retention period early: these start again. Absolute times that
 a user gave are unchanged, and so is the identity of every execution.
 
-Every log time that is stored in the state must be handled here, or in the `rewind` method of its
-record, which the archive uses too.
+Every log time that is stored in the state must be handled here, in its feature's `rewind`, or in
+the `rewind` method of its record, which the archive uses too.
 """
 
 # Compiled with mypyc.
@@ -18,7 +18,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.tables import start_deadline
-from timeball.cluster.state.apply.notification_rules import rewind_rules
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.indexes.dedup import DedupCache
@@ -49,7 +48,6 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)
     _rewind_workflows(store)
-    rewind_rules(store)
     _rewind_the_rest(store, from_ms)
     return from_ms - now_ms
 
@@ -136,15 +134,5 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
     for queue in store.configured.values():
         if queue.meter is not None:
             queue.meter.rewind(now_ms)
-    store.limits.rewind(from_ms, now_ms)
-    store.audit.rewind(now_ms)
-    for worker, (instruction, since_ms) in store.instructions.items():
-        store.instructions[worker] = (instruction, min(since_ms, now_ms))
-    for key in store.api_keys:  # an expiry is an absolute time, and stays
-        created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
-        store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
-    for action in store.bulk_actions:
-        started_ms, finished_ms = min(action.started_ms, now_ms), min(action.finished_ms, now_ms)
-        store.bulk_actions.put(replace(action, started_ms=started_ms, finished_ms=finished_ms))
     owed_us = max(store.catch_up_us - from_ms * 1_000, 0)
     store.catch_up_us = min(store.catch_up_us, now_ms * 1_000 + owed_us)

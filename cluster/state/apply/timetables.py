@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget, cleanup
+from timeball.cluster.state.apply import budget, cancellation
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
@@ -246,12 +246,12 @@ def _supersede(store: Store, execution: Execution) -> None:
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
-            cleanup.cancel(store, execution, SUPERSEDED)
+            cancellation.cancel(store, execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
         if not execution.missed_deadline:
             execution.reason = SUPERSEDED
-        cleanup.cancel(store, execution, SUPERSEDED)
+        cancellation.cancel(store, execution, SUPERSEDED)
     else:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
 

@@ -64,20 +64,6 @@ class AuditLog:
             else:
                 return
 
-    def records(self) -> list[AuditRetention | AuditEntry]:
-        """Return what a snapshot stores."""
-        return [self.retention, *self.entries] if self.entries else []
-
-    def load(self, record: AuditRetention | AuditEntry, now_ms: int) -> bool:
-        """Add one of `records`. Returns False if it is out of order."""
-        if isinstance(record, AuditRetention):
-            self.retention = record
-        elif record.time_ms > now_ms or (self.entries and record.id <= self.entries[-1].id):
-            return False
-        else:
-            self.add(record)
-        return True
-
     def rewind(self, now_ms: int) -> None:
         """Date no entry later than `now_ms`."""
         entries = self.entries

@@ -110,7 +110,7 @@ class KeyState:
 
 
 class NamedLimits:
-    """Everything that the state has of named limits. The rules are in `apply.named_limits`."""
+    """Everything that the state has of named limits. The rules are in `features.named_limits`."""
 
     def __init__(self) -> None:
         self.definitions: dict[str, LimitDefinition] = {}

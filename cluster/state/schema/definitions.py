@@ -165,7 +165,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     searching. Both tuples are sorted and have no duplicates. A claim that names tasks must name
     `task`, if it is set. A job with a `workflow` is never claimed.
 
-    With `cleanup_timeout_ms`, see `apply.cleanup`. With `hold_key`, an execution counts
+    With `cleanup_timeout_ms`, see `apply.cancellation`. With `hold_key`, an execution counts
     against its key's limit while it waits; None means that the user has not chosen.
     `deadline_ms` is a duration; see `apply.deadlines`.
     """
@@ -182,7 +182,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     hold_key: bool | None = None
     deadline_ms: int = 0
     limits: Uses = ()
-    """Each lease needs all of these; see `apply.admission`."""
+    """Each lease needs all of these; see `apply.limit_usage`."""
     pin: str = ""
     """The app to whose version each execution is pinned; see `apply.durable.pins`."""
     batch: Batch | None = None

@@ -235,7 +235,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce, which
     shares the streams in `shared` with the caller.
 
-    Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.checkpoints`.
+    Creating a `VALUE` removes the checkpoints named in `drop`; see `durable_operations`.
     With `append`, it adds to streams instead, and creates no checkpoint. Nor does one with
     `activity`, which asks to change that of the lease.
     """

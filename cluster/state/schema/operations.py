@@ -597,7 +597,7 @@ class ReplayArchived(AdminOperation, frozen=True, tag=30):
 
     Each is (job, nominal_ms, token, record). The record is from `snapshot.dead_letter`, or empty if
     the execution was in memory. The token is 0 for one that was not found to be dead. `moved` is
-    `archived_letters.letters_moved` before any of them was read.
+    `archived.dead_letters.letters_moved` before any of them was read.
     """
 
     LEVEL = feature_levels.ARCHIVED_DEAD_LETTERS
@@ -745,7 +745,7 @@ class SetBudget(Operation, frozen=True, tag=40):
 
 
 class SendRow(Operation, frozen=True, tag=43):
-    """Create an outbox row's `job` or `workflow`, unless `key` has a receipt. See `apply.outbox`.
+    """Create an outbox row's `job` or `workflow`, unless `key` has a receipt (`features.outbox`).
 
     The entry at `seen_index` was committed before the row was read from its database. `after` is
     the key of a row that this one must not overtake. With `schedule` (level 10), the row puts
@@ -948,7 +948,7 @@ class EndSleep(AdminOperation, frozen=True, tag=64):
 class StageLetter(Operation, frozen=True, tag=65):
     """Store part `number` of a dead letter's record that exceeds one entry. Result: a bool.
 
-    Part 0 replaces whatever is staged. See `archived_letters.staging`.
+    Part 0 replaces whatever is staged. See `archived.dead_letters.staging`.
     """
 
     LEVEL = feature_levels.DURABLE_TASKS

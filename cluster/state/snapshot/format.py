@@ -11,20 +11,8 @@ from typing import Any, Final
 import msgspec
 
 from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
-from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.audit import AuditEntry, AuditRetention
-from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.declarations import (
-    Declaration,
-    QueueDeclaration,
-    StoreUse,
-    TaskDeclaration,
-)
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
-from timeball.cluster.state.schema.named_limits import AnyLimitRecord
-from timeball.cluster.state.schema.notifications import NotificationRule
-from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import (
     DEFAULT_BUDGET,
@@ -148,7 +136,6 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.HEADER, Header),
         (sections.QUEUES, list[QueueTotals]),
         (sections.CONFIGURED, list[ConfiguredRecord]),
-        (sections.INSTRUCTED, list[InstructedRecord]),
         (sections.JOBS, list[JobRecord]),
         (sections.EXECUTIONS, list[ExecutionRecord]),
         (sections.FINISHED, list[tuple[int, int, int]]),
@@ -157,21 +144,9 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.REQUESTS, list[RequestRecord]),
         (sections.CLAIMS, list[ClaimRecord]),
         (sections.RECEIPTS, list[ReceiptRecord]),
-        (sections.API_KEYS, list[ApiKey]),
         (sections.WORKFLOWS, list[AnyWorkflowRecord]),
-        (sections.DECLARATIONS, list[Declaration]),
-        (sections.OUTBOX, list[RowReceipt]),
-        (sections.BULK_ACTIONS, list[BulkAction]),
-        (sections.NOTIFICATION_RULES, list[NotificationRule]),
         (sections.STAGED_LETTER, list[bytes]),
-        (sections.DECLARED_QUEUES, list[QueueDeclaration]),
-        (sections.SERVED_QUEUES, list[str]),
-        (sections.STORE_USES, list[StoreUse]),
-        (sections.LIMITS, list[AnyLimitRecord]),
-        (sections.DRAINING_VERSIONS, list[str]),
-        (sections.DECLARED_TASKS, list[TaskDeclaration]),
-        (sections.AUDIT_LOG, list[AuditRetention | AuditEntry]),
         (sections.END, list[int]),
     )
 }
-"""The decoder for each kind of chunk."""
+"""The decoder for each of the core's kinds of chunk."""

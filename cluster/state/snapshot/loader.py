@@ -11,9 +11,6 @@ from typing import Any, Final
 import msgspec
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply.declarations import is_valid_queue_declaration
-from timeball.cluster.state.apply.notification_rules import is_valid_rule
-from timeball.cluster.state.apply.workers import is_valid_instruction
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
     Receipt,
@@ -32,13 +29,11 @@ from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds
-from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, LARGE_VALUES
-from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
-from timeball.cluster.state.schema.validation import is_valid_api_key, is_valid_queue
+from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import (
     DECODERS,
@@ -48,14 +43,12 @@ from timeball.cluster.state.snapshot.format import (
     ClaimRecord,
     ConfiguredRecord,
     Header,
-    InstructedRecord,
     KeyRecord,
     QueueTotals,
     RequestRecord,
     decode_frame,
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
-from timeball.cluster.state.snapshot.limit_loader import load_limit_record
 from timeball.cluster.state.snapshot.workflows import WorkflowLoader, dismantle_workflows
 from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
@@ -71,9 +64,15 @@ class LevelTooHigh(NotImplementedError):
 class SnapshotLoader(JobLoader):
     """Builds a store from the chunks of a snapshot, in stream order."""
 
-    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
+    def __init__(
+        self,
+        table: sections.SectionTable,
+        replace_store: Callable[[Store], Store],
+        supported_level: int,
+    ) -> None:
         """`replace_store` receives the finished store, and returns the previous one."""
         super().__init__()
+        self._sections = table
         self._replace_store = replace_store
         self._supported_level = supported_level
         self._kind = -1
@@ -81,7 +80,6 @@ class SnapshotLoader(JobLoader):
         self._counts: dict[int, int] = {}
         self._last_key = (0, -1)
         self._last_death_ms = 0
-        self._last_instruction_ms = 0
         self._ended_jobs = 0
         self._workflows = WorkflowLoader(self._store)
 
@@ -107,7 +105,8 @@ class SnapshotLoader(JobLoader):
 
     def _chunk(self, data: bytes) -> None:
         kind, raw = decode_frame(data)
-        if kind not in DECODERS:
+        decoder = DECODERS.get(kind) or self._sections.decoders.get(kind)
+        if decoder is None:
             refuse(f"unknown kind of chunk {kind}")
         # Job and execution chunks alternate; each execution follows its job.
         went_back = sections.END != kind < self._kind and (kind, self._kind) != (
@@ -119,7 +118,7 @@ class SnapshotLoader(JobLoader):
         if (kind == sections.HEADER) is not (self._kind == -1):
             refuse("the header must come first, and once")
         self._kind = kind
-        content = DECODERS[kind].decode(raw)
+        content = decoder.decode(raw)
         if kind == sections.HEADER:
             self._header(content)
         elif kind == sections.END:
@@ -129,8 +128,12 @@ class SnapshotLoader(JobLoader):
             refuse(f"feature level {self._store.level} has no chunk of kind {kind}")
         else:
             self._counts[kind] += len(content)
+            section = self._sections.of_features.get(kind)
             for record in content:
-                self._record(kind, record)
+                if section is None:
+                    self._record(kind, record)
+                elif (problem := section.load(self._store, record)) is not None:
+                    refuse(problem)
 
     def _record(self, kind: int, record: Any) -> None:
         store = self._store
@@ -138,8 +141,6 @@ class SnapshotLoader(JobLoader):
             self._queue(record)
         elif kind == sections.CONFIGURED:
             self._configured(record)
-        elif kind == sections.INSTRUCTED:
-            self._instructed(record)
         elif kind == sections.JOBS:
             self._job(record)
         elif kind == sections.EXECUTIONS:
@@ -153,46 +154,8 @@ class SnapshotLoader(JobLoader):
         elif kind == sections.RECEIPTS:
             self._past(record.since_ms)
             store.receipts.add(Receipt(record.key, record.since_ms, record.recorded))
-        elif kind == sections.API_KEYS:
-            self._api_key(record)
         elif kind == sections.WORKFLOWS:
             self._workflows.add(record)
-        elif kind == sections.DECLARATIONS:
-            if not record.is_valid() or store.declarations.get(record.name):
-                refuse(f"the declaration {record.name!r} is invalid or appears twice")
-            store.declarations.put(record)
-        elif kind == sections.DECLARED_QUEUES:
-            if not is_valid_queue_declaration(record):
-                refuse(f"the declaration of queue {record.queue!r} is invalid")
-            store.declarations.queues[record.queue] = record
-        elif kind == sections.DECLARED_TASKS:
-            if not record.is_valid() or record.queue in store.declarations.tasks.named(record.name):
-                refuse(f"the declaration of task {record.name!r} is invalid or appears twice")
-            store.declarations.tasks.add(record)
-        elif kind == sections.LIMITS:
-            load_limit_record(store, record)
-        elif kind == sections.AUDIT_LOG:
-            if not store.audit.load(record, store.log_time_ms):
-                refuse(f"audit entry {record.id} is out of order")
-        elif kind == sections.SERVED_QUEUES:
-            store.served[record] = None
-        elif kind == sections.DRAINING_VERSIONS:
-            store.draining_versions[record] = None
-        elif kind == sections.STORE_USES:
-            store.store_uses[record.queue, record.app] = record
-        elif kind == sections.OUTBOX:
-            if (
-                store.outbox.find(record.key)
-                or not 0 <= record.released_index <= store.applied_index
-            ):
-                refuse(f"the receipt of outbox row {record.key!r} is invalid or appears twice")
-            store.outbox.put(record)
-        elif kind == sections.BULK_ACTIONS:
-            if not record.request.is_valid() or store.bulk_actions.get(record.id):
-                refuse(f"bulk action {record.id} is invalid or appears twice")
-            store.bulk_actions.put(record)
-        elif kind == sections.NOTIFICATION_RULES:
-            self._notification_rule(record)
         elif kind == sections.STAGED_LETTER:
             store.staged_letter = (*store.staged_letter, record)
         elif kind == sections.REQUESTS:
@@ -242,7 +205,7 @@ class SnapshotLoader(JobLoader):
         if header.level < FIRST_LEVEL:
             refuse(f"there is no feature level {header.level}")
         store.level = header.level
-        self._counts = dict.fromkeys(sections.at_level(header.level), 0)
+        self._counts = dict.fromkeys(self._sections.at_level(header.level), 0)
         store.settings = header.settings
         if len(header.counters) > len(fields(Counters)):
             refuse("the header has counters that this release does not know")
@@ -284,35 +247,6 @@ class SnapshotLoader(JobLoader):
             refuse(f"the settings of queue {record.name!r} are invalid")
         store.configured[record.name] = configured
         store.configured_names.add(record.name)
-
-    def _instructed(self, record: InstructedRecord) -> None:
-        store = self._store
-        if (
-            record.worker in store.instructions
-            or not is_valid_instruction(record.worker, record.instruction)
-            or not self._last_instruction_ms <= record.since_ms <= store.log_time_ms
-            or len(store.instructions) >= bounds.MAX_INSTRUCTIONS
-        ):
-            refuse(f"the instruction for worker {record.worker!r} is invalid")
-        self._last_instruction_ms = record.since_ms
-        store.instructions[record.worker] = (record.instruction, record.since_ms)
-
-    def _api_key(self, key: ApiKey) -> None:
-        keys = self._store.api_keys
-        if not is_valid_api_key(key) or keys.named(key.name) or keys.with_digest(key.digest):
-            refuse(f"API key {key.name!r} is invalid or appears twice")
-        self._check_time(key.created_ms)
-        self._check_time(key.revoked_ms)
-        keys.put(key)
-
-    def _notification_rule(self, rule: NotificationRule) -> None:
-        store, name = self._store, rule.definition.name
-        if name in store.notification_rules or not is_valid_rule(store, rule.definition):
-            refuse(f"notification rule {name!r} is invalid or appears twice")
-        if rule.count < 0 or rule.revision > store.applied_index:
-            refuse(f"the state of notification rule {name!r} is invalid")
-        self._check_time(rule.event_ms)
-        store.notification_rules[name] = rule
 
     def _finished_place(self, place: tuple[int, int, int]) -> None:
         job_id, nominal_ms, finished_ms = place

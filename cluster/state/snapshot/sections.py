@@ -1,66 +1,62 @@
-"""The kinds of chunk in a snapshot, by their stored numbers."""
+"""The kinds of chunk in a snapshot, by their stored numbers.
 
-from typing import Final
+These are the core's. The features have the numbers in between and above. A new section takes a
+number above all others. The end chunk stays last in the stream.
+"""
 
+from collections.abc import Iterable
+from types import GenericAlias
+from typing import Any, Final
+
+from msgspec.msgpack import Decoder
+
+from timeball.cluster.state.hooks import Section
 from timeball.cluster.state.schema import feature_levels
 
-(
-    HEADER,
-    QUEUES,
-    CONFIGURED,
-    INSTRUCTED,
-    JOBS,
-    EXECUTIONS,
-    FINISHED,
-    DEAD,
-    KEYS,
-    REQUESTS,
-    CLAIMS,
-    END,
-) = range(12)
+HEADER = 0
+QUEUES = 1
+CONFIGURED = 2
+JOBS = 4
+EXECUTIONS = 5
+FINISHED = 6
+DEAD = 7
+KEYS = 8
+REQUESTS = 9
+CLAIMS = 10
+END = 11
 RECEIPTS = 12
-API_KEYS = 13
 WORKFLOWS = 14
-DECLARATIONS = 15
-OUTBOX = 16
-BULK_ACTIONS = 17
-NOTIFICATION_RULES = 18
 STAGED_LETTER = 19
-DECLARED_QUEUES = 20
-SERVED_QUEUES = 21
-STORE_USES = 22
-LIMITS = 23
-DRAINING_VERSIONS = 26
-DECLARED_TASKS = 35
-AUDIT_LOG = 36
 
 PIECE = 127
 """No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
 
-LEVELS: Final[dict[int, int]] = {
-    **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
+_LEVELS: Final[dict[int, int]] = {
+    **dict.fromkeys((QUEUES, CONFIGURED, *range(JOBS, END)), feature_levels.FIRST_LEVEL),
     RECEIPTS: feature_levels.RECEIPTS,
-    API_KEYS: feature_levels.API_KEYS,
     WORKFLOWS: feature_levels.WORKFLOWS,
-    DECLARATIONS: feature_levels.DECLARATIONS,
-    OUTBOX: feature_levels.OUTBOX,
-    BULK_ACTIONS: feature_levels.BULK_ACTIONS,
-    NOTIFICATION_RULES: feature_levels.NOTIFICATIONS,
     STAGED_LETTER: feature_levels.DURABLE_TASKS,
-    DECLARED_QUEUES: feature_levels.DECLARED_QUEUES,
-    SERVED_QUEUES: feature_levels.SERVED_QUEUES,
-    STORE_USES: feature_levels.STORE_USES,
-    LIMITS: feature_levels.NAMED_LIMITS,
-    DRAINING_VERSIONS: feature_levels.PINNED_RUNS,
-    DECLARED_TASKS: feature_levels.DECLARED_TASKS,
-    AUDIT_LOG: feature_levels.AUDIT_LOG,
 }
-"""The feature level that introduced each kind of record, in stream order.
-
-A new kind takes the next unused number and goes last here. The end chunk stays last in the stream.
-"""
+"""The feature level that introduced each of the core's kinds of record."""
 
 
-def at_level(level: int) -> list[int]:
-    """Return the kinds of record in a snapshot at this feature level."""
-    return [kind for kind, needed in LEVELS.items() if needed <= level]
+class SectionTable:
+    """The sections of the core together with those of the features."""
+
+    def __init__(self, of_features: Iterable[Section]) -> None:
+        """Raises ValueError if a number is taken, or does not fit into the head of a chunk."""
+        self.of_features: dict[int, Section] = {}
+        self.decoders: dict[int, Decoder[Any]] = {}
+        """For the chunks of the features."""
+        self._levels = dict(_LEVELS)
+        for section in of_features:
+            number = section.number
+            if number in self._levels or number == END or not HEADER < number < PIECE:
+                raise ValueError(f"snapshot section number {number} is taken or out of range")
+            self.of_features[number] = section
+            self.decoders[number] = Decoder(GenericAlias(list, section.record_type))
+            self._levels[number] = section.level
+
+    def at_level(self, level: int) -> list[int]:
+        """Return the kinds of record in a snapshot at this feature level, in stream order."""
+        return sorted(kind for kind, needed in self._levels.items() if needed <= level)

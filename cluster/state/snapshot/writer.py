@@ -119,7 +119,6 @@ def _sections_before_jobs(store: Store) -> _Sections:
             for q in store.queues.values()
         ],
         sections.CONFIGURED: [_configured_fields(*each) for each in store.configured.items()],
-        sections.INSTRUCTED: [(name, *fields) for name, fields in store.instructions.items()],
     }
 
 
@@ -132,26 +131,14 @@ def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
         sections.REQUESTS: map(_request_fields, iter(store.requests)),
         sections.CLAIMS: map(_claim_fields, iter(store.claims)),
         sections.RECEIPTS: map(attrgetter("key", "since_ms", "recorded"), iter(store.receipts)),
-        sections.API_KEYS: iter(store.api_keys),
         sections.WORKFLOWS: workflow_records(workflows),
-        sections.DECLARATIONS: iter(store.declarations),
-        sections.OUTBOX: store.outbox.all(),
-        sections.BULK_ACTIONS: iter(store.bulk_actions),
-        sections.NOTIFICATION_RULES: [rule.stored() for rule in store.notification_rules.values()],
         sections.STAGED_LETTER: store.staged_letter,
-        sections.DECLARED_QUEUES: [one.stored() for one in store.declarations.queues.values()],
-        sections.SERVED_QUEUES: list(store.served),
-        sections.STORE_USES: list(store.store_uses.values()),
-        sections.LIMITS: store.limits.records(),
-        sections.DRAINING_VERSIONS: list(store.draining_versions),
-        sections.DECLARED_TASKS: iter(store.declarations.tasks),
-        sections.AUDIT_LOG: store.audit.records(),
     }
 
 
 def _encoded(by_kind: _Sections) -> Iterator[tuple[int, bytes]]:
-    for kind, records in by_kind.items():
-        for record in records:
+    for kind in sorted(by_kind):
+        for record in by_kind[kind]:
             yield kind, _encode(record)
 
 
@@ -162,7 +149,9 @@ class SnapshotWriter(ChangeListener):
     `Store.job_to_change`).
     """
 
-    def __init__(self, store: Store, whole_records: bool = False) -> None:
+    def __init__(
+        self, store: Store, table: sections.SectionTable, whole_records: bool = False
+    ) -> None:
         """Start a snapshot at the store's current position.
 
         With `whole_records` it is for reading only: it yields the records instead of chunks.
@@ -171,6 +160,7 @@ class SnapshotWriter(ChangeListener):
         self._store = store
         self._level = store.level
         """Decides the format. The level of the store may rise during the snapshot."""
+        self._kinds = table.at_level(store.level)
         self._end = (store.applied_index + 1) * NUMBERED_PER_ENTRY
         """Jobs and executions in the snapshot have lower numbers than this; later ones do not."""
         self._reading = -1
@@ -202,6 +192,9 @@ class SnapshotWriter(ChangeListener):
         self._workflows = WorkflowsView(store.workflows, self._end)
         self._before_jobs = _sections_before_jobs(store)
         self._after_jobs = _sections_after_jobs(store, self._workflows)
+        for kind, section in table.of_features.items():
+            part = self._before_jobs if kind < sections.JOBS else self._after_jobs
+            part[kind] = section.records(store)
 
     def __iter__(self) -> Iterator[bytes]:
         return self
@@ -279,7 +272,7 @@ class SnapshotWriter(ChangeListener):
 
     def _stream(self) -> Generator[bytes, None, None]:
         yield self._header
-        counts = dict.fromkeys(sections.at_level(self._level), 0)
+        counts = dict.fromkeys(self._kinds, 0)
         for batch in _batches(self._sections()):
             for kind, records in batch.items():
                 counts[kind] += len(records)
@@ -380,9 +373,9 @@ def new_digest() -> hashlib.blake2b:
     return hashlib.blake2b(digest_size=32)
 
 
-def digest(store: Store) -> str:
+def digest(store: Store, table: sections.SectionTable) -> str:
     """Return the BLAKE2b hash of an uninterrupted snapshot, in hex."""
     total = new_digest()
-    for chunk in SnapshotWriter(store):
+    for chunk in SnapshotWriter(store, table):
         total.update(chunk)
     return total.hexdigest()

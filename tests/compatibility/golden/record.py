@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.cluster.state.archived_letters import letters_moved
+from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord

@@ -172,7 +172,7 @@ RULES = (
     Mutant(
         "auth-event-names-the-target-of-a-move",
         "The event of a bulk move needs both queues.",
-        "cluster/state/bulk/steps.py::_end",
+        "cluster/state/features/bulk/steps.py::_end",
         "if request.to_queue:",
         "if False:",
         ["test_event_of_a_bulk_move_needs_both_queues"],

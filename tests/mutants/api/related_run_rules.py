@@ -55,7 +55,7 @@ RULES = (
         "awaited-result-ignores-the-quota",
         "The copies of a result that many jobs wait for stay within the limit of their queue.",
         f"{WAITERS}::_deliver",
-        "size and not room.take_room(store, waiter, size, is_woken=True)",
+        "size and not backpressure.take_room(store, waiter, size, is_woken=True)",
         "False",
         ["test_waiters_without_room_for_a_result_get_it_later"],
     ),
@@ -220,7 +220,7 @@ RULES = (
     Mutant(
         "continuation-ignores-the-quota",
         "The table of a continuation counts as new work.",
-        "cluster/state/continuations.py::continue_execution",
+        "cluster/state/archived/continuations.py::continue_execution",
         " + table.size",
         "",
         ["test_a_continuation_is_new_work_for_a_full_queue"],

@@ -35,7 +35,7 @@ RULES = (
     Mutant(
         "bulk-action-forgets-the-scope",
         "A bulk action stays within the queues of the key that started it.",
-        "cluster/state/bulk/steps.py::step",
+        "cluster/state/features/bulk/steps.py::step",
         "store.scope = action.request.scope",
         "pass",
         [CANCEL, REPLAY],

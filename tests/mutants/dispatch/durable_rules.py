@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 APPLY = "cluster/state/apply"
 DURABLE = f"{APPLY}/durable"
-CHECKPOINTS, TABLES = f"{APPLY}/checkpoints.py", f"{DURABLE}/tables.py"
+CHECKPOINTS, TABLES = f"{APPLY}/durable_operations/checkpoints.py", f"{DURABLE}/tables.py"
 MODEL = "cluster/state/model/durable.py"
 NOT_EARLY = ["test_sleep_does_not_end_before_its_time"]
 EACH_ONCE = ["test_messages_are_received_in_order_and_each_once"]
@@ -31,7 +31,7 @@ RULES = (
     Mutant(
         "durable-archived-child-starts-again",
         "A dead child or step resumes although it has left memory.",
-        "cluster/state/archived_letters.py::_decode_related",
+        "cluster/state/archived/dead_letters.py::_decode_related",
         "if one.record and",
         "if False and",
         ["test_replay_resumes_archived_descendants"],
@@ -63,7 +63,7 @@ RULES = (
     Mutant(
         "durable-stale-token-suspends",
         "Only the latest token suspends or restarts an execution.",
-        f"{APPLY}/suspension.py::_suspend",
+        f"{APPLY}/durable_operations/suspension.py::_suspend",
         "execution, item.token, Outcome.SUSPENDED",
         "execution, execution.token, Outcome.SUSPENDED",
         STALE,
@@ -143,7 +143,7 @@ RULES = (
     Mutant(
         "durable-waits-for-the-past",
         "An execution does not wait for a checkpoint that is already settled.",
-        f"{APPLY}/suspension.py::_wait",
+        f"{APPLY}/durable_operations/suspension.py::_wait",
         "all(one.status is CheckpointStatus.PENDING for one in settled)",
         "True",
         ["test_message_just_before_the_suspension_makes_it_due_at_once"],
@@ -175,7 +175,7 @@ RULES = (
     Mutant(
         "durable-full-budget-deadlocks",
         "At a full memory budget, one execution can still finish.",
-        f"{DURABLE}/room.py::_has_room",
+        f"{DURABLE}/backpressure.py::_has_room",
         "overdraft.may_hold(store, execution, size, is_woken=is_woken)",
         "False",
         ["test_at_a_full_budget_executions_finish_one_at_a_time"],
@@ -199,7 +199,7 @@ RULES = (
     Mutant(
         "durable-estimate-withholds-the-overdraft",
         "Only a write that was refused, not an estimate, keeps an execution from the overdraft.",
-        "cluster/state/apply/durable/room.py::capacity",
+        "cluster/state/apply/durable/backpressure.py::capacity",
         "need.refused",
         "size",
         ["test_small_child_of_large_parents_is_not_held_back_for_a_table_like_theirs"],

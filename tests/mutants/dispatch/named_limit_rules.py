@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-ADMISSION = "cluster/state/apply/admission.py"
+USAGE = "cluster/state/apply/limit_usage.py"
 INDEX = "cluster/state/indexes/named_limits.py::NamedLimits"
 GATES = "cluster/dispatch/claims/gatekeeper.py::Gatekeeper"
 CONTROL = "cluster/state/apply/durable/overdraft.py::fits_control"
@@ -28,7 +28,7 @@ STATE = (
     Mutant(
         "archived-run-keeps-its-limits-too-early",
         "Below its level, a replay ignores the limits that an earlier release cannot read.",
-        "cluster/state/archived_letters.py::_attach",
+        "cluster/state/archived/dead_letters.py::_attach",
         "store.level < feature_levels.KEPT_LIMITS",
         "False",
         ["test_archived_run_of_an_edited_schedule_is_replayed_with_its_limits"],
@@ -47,7 +47,7 @@ STATE = (
     Mutant(
         "named-limits-admit-everything",
         "A lease is granted only if all its limits allow it.",
-        f"{ADMISSION}::admit",
+        f"{USAGE}::admit",
         "if limits.obstacle(use, now_ms) is not None:",
         "if False:",
         ["test_job_takes_from_all_its_limits_or_none", WINDOWS],
@@ -95,8 +95,8 @@ STATE = (
     Mutant(
         "postponed-jobs-use-starts",
         "A job that is postponed before it starts uses no start.",
-        "cluster/state/apply/suspension.py::_suspend",
-        "admission.give_back(store, execution)",
+        "cluster/state/apply/durable_operations/suspension.py::_suspend",
+        "limit_usage.give_back(store, execution)",
         "pass",
         ["test_postponed_job_uses_no_start_of_its_queue_and_stays_a_resumption"],
     ),
@@ -119,7 +119,7 @@ STATE = (
     Mutant(
         "claims-ignore-the-acquire",
         "The claim that ends a wait for an acquire is admitted with its uses.",
-        f"{ADMISSION}::uses_of",
+        f"{USAGE}::uses_of",
         "if awaited is None else",
         "if True else",
         ["test_claim_of_a_suspended_execution_is_admitted_with_its_acquire"],
@@ -127,7 +127,7 @@ STATE = (
     Mutant(
         "retries-lose-acquired-places",
         "Every lease needs the places of the acquires that are not settled.",
-        f"{ADMISSION}::uses_of",
+        f"{USAGE}::uses_of",
         "costs.setdefault(place, 0)",
         "pass",
         ["test_acquired_place_is_needed_by_every_lease_until_it_is_settled"],
@@ -135,7 +135,7 @@ STATE = (
     Mutant(
         "costs-are-settled-twice",
         "Only the first settlement of an acquire counts.",
-        f"{ADMISSION}::settle",
+        f"{USAGE}::settle",
         "if before.settled:",
         "if False:",
         ["test_only_the_first_settlement_corrects_the_cost"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-APPLY = "cluster/state/apply/admin.py"
+APPLY = "cluster/state/features/api_keys.py"
 ENDPOINTS = "cluster/api/endpoints/api_keys.py"
 EVENTS = ["test_every_node_reports_admin_actions_with_the_api_key_name"]
 
@@ -42,8 +42,8 @@ RULES = (
     Mutant(
         "api-keys-left-out-of-snapshots",
         "A snapshot contains the API keys.",
-        "cluster/state/snapshot/writer.py::_sections_after_jobs",
-        "iter(store.api_keys)",
+        f"{APPLY}::_records",
+        "list(store.api_keys)",
         "iter(())",
         ["test_snapshot_has_the_api_keys_as_of_its_start"],
     ),
@@ -74,7 +74,7 @@ RULES = (
     Mutant(
         "admin-event-without-effect",
         "An admin action that changed nothing emits no event.",
-        "cluster/state/apply/admin.py::apply_audited",
+        "cluster/state/features/audit.py::apply_audited",
         "wrapped is None or changed or count",
         "True",
         ["test_an_admin_action_emits_an_event_only_if_it_changed_something"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-LETTERS = "cluster/state/archived_letters.py"
+LETTERS = "cluster/state/archived/dead_letters.py"
 MOVES = "cluster/api/writes/dead_letters.py"
 FOREIGN = ["test_api_key_for_another_queue_finds_nothing_in_the_archive"]
 ONCE = ["test_second_replay_of_the_same_archived_record_does_nothing"]

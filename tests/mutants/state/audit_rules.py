@@ -10,7 +10,7 @@ RULES = (
     Mutant(
         "repeated-cancel-is-audited",
         "Cancelling a cancelled job adds no entry.",
-        "cluster/state/apply/audit.py::_is_cancellable",
+        "cluster/state/features/audit.py::_is_cancellable",
         "job.state is JobState.ACTIVE or",
         "True or",
         REPEAT,
@@ -18,7 +18,7 @@ RULES = (
     Mutant(
         "cancel-is-not-audited",
         "A cancel that takes effect adds an entry.",
-        "cluster/state/apply/audit.py::_is_cancellable",
+        "cluster/state/features/audit.py::_is_cancellable",
         "job.state is JobState.ACTIVE or",
         "False or",
         REPEAT,
@@ -26,8 +26,8 @@ RULES = (
     Mutant(
         "audit-log-left-out-of-snapshots",
         "A snapshot contains the audit log.",
-        "cluster/state/snapshot/writer.py::_sections_after_jobs",
-        "store.audit.records()",
+        "cluster/state/features/audit.py::_records",
+        "[log.retention, *log.entries]",
         "[]",
         ["test_audit_entries_expire_also_after_a_snapshot_and_a_repair_of_time"],
     ),

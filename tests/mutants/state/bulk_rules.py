@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-STATE = "cluster/state/bulk"
+STATE = "cluster/state/features/bulk"
 QUOTA = ["test_bulk_move_and_retry_respect_the_quota_of_the_queue"]
 SCHEDULE = ["test_emptying_a_queue_cancels_the_backlog_of_a_schedule_but_keeps_it"]
 SCOPE = ["test_bulk_action_stays_within_the_queues_of_its_api_key"]

@@ -33,7 +33,7 @@ RULES = (
     Mutant(
         "deadline-relabels-a-cancellation",
         "A job that a user has cancelled does not miss its deadline.",
-        f"{APPLY}/cleanup.py::cancel",
+        f"{APPLY}/cancellation.py::cancel",
         "store.deadlines.discard(execution)",
         "pass",
         ["test_deadline_does_not_change_an_earlier_cancellation"],
@@ -57,7 +57,7 @@ RULES = (
     Mutant(
         "pause-blocks-the-cleanup",
         "A cancellation ends a pause.",
-        f"{APPLY}/cleanup.py::cancel",
+        f"{APPLY}/cancellation.py::cancel",
         "tables.end_pause(store, execution)",
         "pass",
         ["test_cancellation_ends_a_pause_so_that_the_cleanup_runs"],

@@ -26,7 +26,7 @@ RULES = (
     Mutant(
         "declared-queue-undoes-operator",
         "No deploy lifts a limit that an operator has set.",
-        "cluster/state/apply/declarations.py::declare_queue",
+        "cluster/state/features/declarations.py::declare_queue",
         "not is_lasting and wanted",
         "wanted",
         ["test_operators_changes_stay_until_they_are_cleared"],
@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "declared-queue-forgets-override",
         "An override stays even while the declared value equals it.",
-        "cluster/state/apply/declarations.py::declare_queue",
+        "cluster/state/features/declarations.py::declare_queue",
         "field not in new.overrides",
         "True",
         ["test_override_stays_while_deploys_pass_through_its_value"],
@@ -122,7 +122,7 @@ RULES = (
     Mutant(
         "declaration-outdated",
         "A declaration applies only to the state that the leader decided on.",
-        "cluster/state/apply/declarations.py::declare_job",
+        "cluster/state/features/declarations.py::declare_job",
         "if (current, job_id) != (operation.expected, operation.expected_job):",
         "if False:",
         ["test_declaration_based_on_outdated_state_is_not_applied"],
@@ -154,7 +154,7 @@ RULES = (
     Mutant(
         "declared-task-stale",
         "A task's declaration changes only if it is as the leader saw it.",
-        "cluster/state/apply/declarations.py::declare_task",
+        "cluster/state/features/declarations.py::declare_task",
         "current != operation.expected or ",
         "",
         ["test_a_declaration_that_is_based_on_an_older_state_changes_nothing"],

@@ -84,7 +84,7 @@ RULES = (
     Mutant(
         "step-results-beyond-the-budget",
         "The results that running workflows keep stay within the memory budget.",
-        "cluster/state/apply/durable/room.py::_step_verdict",
+        "cluster/state/apply/durable/backpressure.py::_step_verdict",
         "store.memory.fits(size)",
         "True",
         ["test_step_result_beyond_the_memory_budget_fails_its_attempt"],
@@ -172,7 +172,7 @@ RULES = (
     Mutant(
         "rules-fill-the-budget",
         "Notification rules take at most their part of the budget.",
-        "cluster/state/apply/notification_rules.py::put_rule",
+        "cluster/state/features/notifications.py::put_rule",
         "not _has_room_for_a_rule(store)",
         "False",
         ["test_rule_beyond_an_eighth_of_the_budget_is_refused"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 CLAIMS = "cluster/dispatch/claims/matcher.py"
-INSTRUCTIONS = "cluster/state/apply/workers.py"
+INSTRUCTIONS = "cluster/state/features/workers.py"
 LEASES = "cluster/dispatch/leases/tracker.py"
 RETENTION = "cluster/state/apply/retention.py"
 FETCHER = "client/worker/fetcher.py"

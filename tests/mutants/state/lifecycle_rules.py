@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "cancel-skips-the-cleanup",
         "A cancelled execution with checkpoints may clean up.",
-        f"{APPLY}/cleanup.py::cancel",
+        f"{APPLY}/cancellation.py::cancel",
         "timeout_ms and has_begun",
         "False",
         ["test_no_message_moves_the_point_of_cancellation"],
@@ -32,7 +32,7 @@ RULES = (
     Mutant(
         "waits-outlive-the-cancellation",
         "Every replay of a clean-up is cancelled at the same waits.",
-        f"{APPLY}/cleanup.py::_interrupt",
+        f"{APPLY}/cancellation.py::_interrupt",
         "one.status is CheckpointStatus.PENDING",
         "False",
         ["test_no_message_moves_the_point_of_cancellation"],
@@ -40,7 +40,7 @@ RULES = (
     Mutant(
         "cleanup-starts-from-the-top",
         "An execution without checkpoints does not run again after a cancellation.",
-        f"{APPLY}/cleanup.py::resume_or_end",
+        f"{APPLY}/cancellation.py::resume_or_end",
         " or not table.checkpoints",
         "",
         ["test_an_execution_without_checkpoints_does_not_resume"],
@@ -80,7 +80,7 @@ RULES = (
     Mutant(
         "holder-blocks-its-children",
         "A holder lends its key to its descendants.",
-        f"{APPLY}/children.py::_key_lender",
+        f"{APPLY}/durable_operations/children.py::_key_lender",
         "parent if key else None",
         "None",
         ["test_a_holder_keeps_its_key_from_others_until_it_ends"],
@@ -88,7 +88,7 @@ RULES = (
     Mutant(
         "dead-holder-lends-nothing",
         "A holder lends its key to descendants that are created while it is dead.",
-        f"{APPLY}/children.py::_key_lender",
+        f"{APPLY}/durable_operations/children.py::_key_lender",
         "store.level >= feature_levels.DEAD_LENDERS",
         "False",
         ["test_a_replayed_holder_lends_its_key_to_a_grandchild_created_while_it_was_dead"],
@@ -96,7 +96,7 @@ RULES = (
     Mutant(
         "holders-wait-for-each-other",
         "A call that closes a cycle of held keys fails.",
-        f"{APPLY}/suspension.py::_wait",
+        f"{APPLY}/durable_operations/suspension.py::_wait",
         "deadlocks.fail_deadlocked_calls(store, execution)",
         "pass",
         ["test_one_of_the_holders_that_wait_for_each_other_fails"],
@@ -104,7 +104,7 @@ RULES = (
     Mutant(
         "progress-renews-nothing",
         "A new checkpoint starts the count of attempts again.",
-        f"{APPLY}/checkpoints.py::_renew_attempts",
+        f"{APPLY}/durable_operations/checkpoints.py::_renew_attempts",
         "execution.attempts_used <= 1",
         "True",
         ["test_twenty_checkpoints_of_which_five_fail_once_succeed"],

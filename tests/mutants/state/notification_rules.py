@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "notify-applied-twice",
         "A decision that is proposed again creates no second notification.",
-        f"{STATE}/notification_rules.py::notify",
+        "cluster/state/features/notifications.py::notify",
         "or rule.revision != operation.revision",
         "",
         REPEAT,
@@ -21,7 +21,7 @@ RULES = (
     Mutant(
         "notify-loses-late-events",
         "Events that come while a notification is proposed stay counted.",
-        f"{STATE}/notification_rules.py::notify",
+        "cluster/state/features/notifications.py::notify",
         "count=rule.count - operation.count",
         "count=0",
         REPEAT,
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "notify-piles-up",
         "A rule has at most one notification on its way.",
-        f"{STATE}/notification_rules.py::is_on_its_way",
+        "cluster/state/features/notifications.py::is_on_its_way",
         "job is not None and not is_idle(job)",
         "False",
         PILE,
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "notify-replaces-foreign-rule",
         "A key cannot replace a rule that it may not see.",
-        f"{STATE}/notification_rules.py::put_rule",
+        "cluster/state/features/notifications.py::put_rule",
         "not old.definition.is_within(definition.scope)",
         "False",
         SCOPE,

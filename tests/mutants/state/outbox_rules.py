@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-APPLY = "cluster/state/apply/outbox.py"
+APPLY = "cluster/state/features/outbox.py"
 SEND = f"{APPLY}::send_row"
 SENDER = "client/outbox/sender.py::Sender"
 TABLE = "client/outbox/table.py::OutboxTable"

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 APPLY = "cluster/state/apply"
-START = f"{APPLY}/send_or_start.py"
+START = f"{APPLY}/durable_operations/send_or_start.py"
 CLOSES = ["test_inbox_closes_only_when_it_is_empty_and_then_refuses_messages"]
 RESUMES = ["test_asker_resumes_with_any_outcome_also_on_a_node_that_has_restarted"]
 SUCCESSOR = ["test_successor_waits_for_the_closed_job_through_a_snapshot_and_a_time_repair"]
@@ -28,7 +28,7 @@ RULES = (
     Mutant(
         "inbox-closes-over-a-message",
         "An inbox closes only while it is empty.",
-        f"{APPLY}/checkpoints.py::_closing",
+        f"{APPLY}/durable_operations/checkpoints.py::_closing",
         "IS_OPEN if table.unread else IS_CLOSED",
         "IS_CLOSED",
         CLOSES,
@@ -36,7 +36,7 @@ RULES = (
     Mutant(
         "closed-inbox-accepts-a-message",
         "A closed inbox acknowledges no further message.",
-        f"{APPLY}/checkpoints.py::_send",
+        f"{APPLY}/durable_operations/checkpoints.py::_send",
         " or table.is_closed",
         "",
         CLOSES,
@@ -132,7 +132,7 @@ RULES = (
     Mutant(
         "restart-drops-the-replies",
         "A repeat gets the same reply after a restart.",
-        f"{APPLY}/suspension.py::_restart",
+        f"{APPLY}/durable_operations/suspension.py::_restart",
         "kept_replies(table.replies())",
         "[]",
         ["test_repeat_gets_the_same_reply_after_restarts_and_after_the_end"],

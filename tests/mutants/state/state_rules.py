@@ -240,7 +240,7 @@ CANCELS = (
     Mutant(
         "cancel-leaves-scheduled-executions",
         "A scheduled execution of a cancelled job is never delivered.",
-        "cluster/state/apply/cleanup.py::cancel",
+        "cluster/state/apply/cancellation.py::cancel",
         "finish_cancelled(store, execution, TransitionEvent.CANCEL)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
@@ -248,7 +248,7 @@ CANCELS = (
     Mutant(
         "cancel-ignores-leased-executions",
         "A leased execution of a cancelled job is not retried.",
-        "cluster/state/apply/cleanup.py::cancel",
+        "cluster/state/apply/cancellation.py::cancel",
         "request_cancel(store, execution, why)",
         "pass",
         ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],

@@ -12,8 +12,9 @@ from timeball.client.durable.record.batch_writer import CheckpointWriter
 from timeball.cluster.api.endpoints.durable import continuations, outside
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
-from timeball.cluster.state.apply import checkpoints, children, jobs, suspension
+from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.durable import replies, tables, waiters
+from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL

@@ -21,7 +21,7 @@ from timeball.cluster.api.views.workflows import WORKFLOW_STATES
 from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
 from timeball.cluster.dispatch.interfaces import Heartbeat
 from timeball.cluster.raft import interface
-from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.schema import (
     api_keys,

@@ -4,6 +4,27 @@ What an execution stores beyond the limit is its debt, which ends with it. The d
 share its margin. When that is used up, one execution *holds the overdraft*: it may fill its table.
 A child holds it together with its ancestors, which wait for it. Decision 0043 argues why this
 always drains.
+
+Invariants of `store.durable`, after every operation:
+
+- `debts[queue]` is the sum of `table.debt` over `debtors[queue]`, all of which are positive.
+  `memory.debt` is the sum over all queues.
+- An execution is in `holders` exactly if `table.overdraws` is set. Snapshots store only the
+  tables, and the index is rebuilt from them.
+- An execution that has ended has no debt and is no holder. A suspension changes neither.
+- Only a write adds debt. A lowered quota or budget adds none, and removes no holder.
+- The debt of a holder does not count against the margin, which stays available to the others.
+
+Example: a queue is at its limit and has a margin of 100 kB. A and B have stored checkpoints before,
+and have never waited.
+
+    event             debt of A   debt of B   margin left   holder
+    A stores 30 kB       30           0           70
+    B stores 60 kB       30          60           10
+    A stores 50 kB       80          60           40          A      too large for the margin
+    B tries 50 kB        80          60           40          A      refused: B suspends
+    A ends                -          60           40
+    B stores 50 kB        -         110          100          B      if the queue is still full
 """
 
 from __future__ import annotations

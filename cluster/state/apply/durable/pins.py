@@ -15,8 +15,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds
 from timeball.cluster.state.schema.durable import VERSION_TAG, Pin
-from timeball.cluster.state.schema.operations import DrainVersion, MoveRuns
-from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.operations import MoveRuns
 from timeball.cluster.state.store import Store
 
 
@@ -78,22 +77,6 @@ def move_runs(store: Store, operation: MoveRuns) -> int:
                 store.touched.append(execution)
             moved += 1
     return moved
-
-
-def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
-    """Mark a version as draining, or as active. Beyond the limit, the oldest mark is dropped."""
-    draining, version = store.draining_versions, operation.version
-    if not is_version(version):
-        return ChangeStatus.INVALID
-    if operation.draining == (version in draining):
-        return ChangeStatus.UNCHANGED
-    if not operation.draining:
-        del draining[version]
-        return ChangeStatus.CHANGED
-    if len(draining) >= bounds.MAX_DRAINING_VERSIONS:
-        del draining[next(iter(draining))]
-    draining[version] = None
-    return ChangeStatus.CHANGED
 
 
 def is_version(name: str) -> bool:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from timeball.cluster.state.apply.durable import overdraft, room
+from timeball.cluster.state.apply.durable import backpressure, overdraft
 from timeball.cluster.state.apply.durable.tables import table_of, warn
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
@@ -46,13 +46,15 @@ def append(store: Store, execution: Execution, batch: Append) -> Written:
     was_cut |= _make_way(store, execution, streams, batch.items)
     if store.level >= feature_levels.UNINTERRUPTED_STREAMS:
         added = _add_if_room(store, execution, streams, batch.items)
-        room.note_overshoot(store, execution, streams.size)
+        backpressure.note_overshoot(store, execution, streams.size)
     else:
         fits = _fits(store, execution, streams, batch.items)
         size = _added_bytes(streams, batch.items) if fits else 0
-        if not room.take_room(store, execution, size):
+        if not backpressure.take_room(store, execution, size):
             needed = size + discard_unkept(store, execution)  # the next run writes all of that
-            return Written(WriteStatus.NO_ROOM, refusal=room.refuse(store, execution, needed, ""))
+            return Written(
+                WriteStatus.NO_ROOM, refusal=backpressure.refuse(store, execution, needed, "")
+            )
         added = _add(store, execution, streams, batch.items, fits)
     streams.last_append = execution.token, batch.sequence
     _pass_on(store, execution, None if was_cut else added)
@@ -73,8 +75,8 @@ def _add_if_room(
     store: Store, execution: Execution, streams: Streams, items: Sequence[Items]
 ) -> Sequence[Items]:
     size, fits = _added_bytes(streams, items), _fits(store, execution, streams, items)
-    if fits and size and not room.overshoot(store, execution, size):
-        fits = room.take_room(store, execution, size)
+    if fits and size and not backpressure.overshoot(store, execution, size):
+        fits = backpressure.take_room(store, execution, size)
     return _add(store, execution, streams, items, fits)
 
 

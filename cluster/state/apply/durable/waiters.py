@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
-from timeball.cluster.state.apply.durable import endings, overdraft, room, tables
+from timeball.cluster.state.apply.durable import backpressure, endings, overdraft, tables
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -98,7 +98,7 @@ def _deliver(store: Store, waiter: Execution, call: Checkpoint, ended: Execution
     """Any number may wait for a large result. One without room asks again when it next runs."""
     assert call.awaited is not None
     table, size = tables.table_of(store, waiter), len(ended.result)
-    if size and not room.take_room(store, waiter, size, is_woken=True):
+    if size and not backpressure.take_room(store, waiter, size, is_woken=True):
         if waiter.state is ExecutionState.SCHEDULED and not call.awaited.was_called:
             if call.name in table.waiting_for:
                 tables.wake(store, waiter)

@@ -4,7 +4,7 @@ import asyncio
 
 from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
-from timeball.cluster.state.apply import declarations
+from timeball.cluster.state.features import declarations
 from timeball.cluster.state.schema.declarations import REMOVED, Declaration
 from timeball.cluster.state.schema.definitions import Every, Timetable
 from timeball.cluster.state.schema.operations import DeclareJob, NewJob

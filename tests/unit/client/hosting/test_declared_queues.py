@@ -18,7 +18,7 @@ from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSett
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.api import routes
-from timeball.cluster.state.apply import declarations
+from timeball.cluster.state.features import declarations
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.settings import Budget
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.apply import children
+from timeball.cluster.state.apply.durable_operations import children
 from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointStatus,

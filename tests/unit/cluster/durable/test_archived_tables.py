@@ -9,7 +9,7 @@ from support.raft_harness import virtual
 from support.workflows.durable_driver import identity
 from timeball.client import NewJob, Retry
 from timeball.cluster.backup.restore import fence_old_cluster
-from timeball.cluster.state.archived_letters import letters_moved, staging
+from timeball.cluster.state.archived.dead_letters import letters_moved, staging
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.durable import CheckpointWrite, WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from support.workflows.durable_driver import DurableDriver, identity
-from timeball.cluster.state.apply import children
 from timeball.cluster.state.apply.durable import overdraft
-from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.apply.durable_operations import children
+from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, durable
 from timeball.cluster.state.schema import operations as op

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from timeball.cluster.state.features.api_keys import FEATURE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.schema import bounds, feature_levels
@@ -18,7 +19,6 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.results import ChangeStatus
-from timeball.cluster.state.snapshot.sections import API_KEYS
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def test_snapshot_with_a_duplicate_api_key_is_rejected(log):
     create(log, "a", 1)
     create(log, "b", 2)
     chunks = list(log.machine.dump())
-    assert msgspec.msgpack.decode(chunks[-2])[0] == API_KEYS
+    assert msgspec.msgpack.decode(chunks[-2])[0] == FEATURE.sections[0].number
     chunks[-2] = chunks[-2].replace(digest(2), digest(1))
     with pytest.raises(ValueError, match="API key 'b' is invalid or appears twice"):
         StateMachine().load(chunks)

@@ -7,6 +7,7 @@ import gc
 import msgspec
 import pytest
 
+from timeball.cluster.state.features import workers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
@@ -18,6 +19,8 @@ from timeball.cluster.state.schema.operations import (
     OccurrenceOutcome,
 )
 from timeball.cluster.state.snapshot import sections, writer
+
+INSTRUCTED = workers.FEATURE.sections[0].number
 
 
 @pytest.fixture
@@ -240,11 +243,11 @@ def in_state(records, state):
         (sections.KEYS, lambda keys: keys[0].__setitem__(1, 2**62)),
         (sections.REQUESTS, lambda requests: requests[0][2][0].__setitem__(1, 2**63)),
         (sections.CLAIMS, lambda claims: claims[0][2].__setitem__(0, 2**63)),
-        (sections.INSTRUCTED, lambda rows: rows[0].__setitem__(0, "")),
-        (sections.INSTRUCTED, lambda rows: rows[0].__setitem__(1, "sing")),
-        (sections.INSTRUCTED, lambda rows: rows[1].__setitem__(0, "w1")),
-        (sections.INSTRUCTED, lambda rows: rows[1].__setitem__(2, 2**62)),
-        (sections.INSTRUCTED, lambda rows: rows.reverse()),
+        (INSTRUCTED, lambda rows: rows[0].__setitem__(0, "")),
+        (INSTRUCTED, lambda rows: rows[0].__setitem__(1, "sing")),
+        (INSTRUCTED, lambda rows: rows[1].__setitem__(0, "w1")),
+        (INSTRUCTED, lambda rows: rows[1].__setitem__(2, 2**62)),
+        (INSTRUCTED, lambda rows: rows.reverse()),
     ],
 )
 def test_snapshot_of_an_impossible_state_is_rejected(full, kind, change):

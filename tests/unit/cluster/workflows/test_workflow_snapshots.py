@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from support.workflows.state_driver import Driver, steps
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.machine import SECTIONS, StateMachine
 from timeball.cluster.state.model.workflows import WAITING
 from timeball.cluster.state.snapshot import workflow_format as records
 from timeball.cluster.state.snapshot.format import DECODERS, decode_frame
-from timeball.cluster.state.snapshot.sections import END, WORKFLOWS, at_level
+from timeball.cluster.state.snapshot.sections import END, WORKFLOWS
 
 
 def load_with(kind, **changes):
@@ -34,7 +34,7 @@ def load_with(kind, **changes):
             found, at = True, places[0]
             content[at : at + 1] = [replace(content[at], **changes)] if changes else []
         if section == END and not changes:
-            content[at_level(driver.machine.level).index(WORKFLOWS)] -= 1
+            content[SECTIONS.at_level(driver.machine.level).index(WORKFLOWS)] -= 1
         chunks.append(msgspec.msgpack.encode((section, content)))
     assert found
     StateMachine().load(chunks)

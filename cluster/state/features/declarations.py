@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
+from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.registries import task_size
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
@@ -19,7 +20,9 @@ from timeball.cluster.state.schema.declarations import (
     MAX_SUPERSEDED,
     MAX_SUPERSEDED_LIMITS,
     REMOVED,
+    Declaration,
     QueueDeclaration,
+    TaskDeclaration,
 )
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -138,3 +141,52 @@ def is_valid_queue_declaration(declaration: QueueDeclaration) -> bool:
         and set(declaration.overrides) <= set(LIMITS)
         and is_valid_queue(declaration.queue, declaration.limits)
     )
+
+
+def _load_job(store: Store, record: Declaration) -> str | None:
+    if not record.is_valid() or store.declarations.get(record.name):
+        return f"the declaration {record.name!r} is invalid or appears twice"
+    store.declarations.put(record)
+    return None
+
+
+def _load_queue(store: Store, record: QueueDeclaration) -> str | None:
+    if not is_valid_queue_declaration(record):
+        return f"the declaration of queue {record.queue!r} is invalid"
+    store.declarations.queues[record.queue] = record
+    return None
+
+
+def _load_task(store: Store, record: TaskDeclaration) -> str | None:
+    if not record.is_valid() or record.queue in store.declarations.tasks.named(record.name):
+        return f"the declaration of task {record.name!r} is invalid or appears twice"
+    store.declarations.tasks.add(record)
+    return None
+
+
+FEATURE = Feature(
+    rules={DeclareJob: declare_job, DeclareQueue: declare_queue, DeclareTask: declare_task},
+    sections=(
+        Section(
+            15,
+            feature_levels.DECLARATIONS,
+            Declaration,
+            lambda store: iter(store.declarations),
+            _load_job,
+        ),
+        Section(
+            20,
+            feature_levels.DECLARED_QUEUES,
+            QueueDeclaration,
+            lambda store: [one.stored() for one in store.declarations.queues.values()],
+            _load_queue,
+        ),
+        Section(
+            35,
+            feature_levels.DECLARED_TASKS,
+            TaskDeclaration,
+            lambda store: iter(store.declarations.tasks),
+            _load_task,
+        ),
+    ),
+)

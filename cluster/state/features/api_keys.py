@@ -1,23 +1,17 @@
-"""Creating and revoking API keys, and the events for admin actions.
+"""Creating and revoking API keys.
 
 A revoked or expired key stays listed until a new key takes its name or needs its place.
-
-An event comes from the same operation as the change, so every node emits it, exactly once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
-
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.audit import apply_with_entry
-from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.schema import bounds
-from timeball.cluster.state.schema.durable import WriteStatus
-from timeball.cluster.state.schema.operations import Audited, CreateApiKey, RevokeApiKey
-from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus, ItemResult
+from timeball.cluster.state.hooks import Feature, Section
+from timeball.cluster.state.schema import bounds, feature_levels
+from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
+from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
 from timeball.cluster.state.schema.validation import is_valid_api_key
 from timeball.cluster.state.store import Store
 
@@ -54,26 +48,29 @@ def revoke_api_key(store: Store, operation: RevokeApiKey) -> ApiKeyChanged:
     return ApiKeyChanged(ChangeStatus.CHANGED, key)
 
 
-def apply_audited(
-    store: Store, operation: Audited, rules: Mapping[type, Callable[[Store, Any], object]]
-) -> object:
-    """Apply the wrapped operation by its rule, then emit the event unless nothing changed."""
-    wrapped, note = operation.operation, operation.note
-    if note is None:
-        result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
-    else:
-        result = apply_with_entry(store, operation, note, rules)
-        if not note.emits_event:
-            return result
-    count = 0
-    if isinstance(result, list):
-        count = sum(item is ItemResult.ACCEPTED for item in result)
-    status = getattr(result, "status", result)
-    changed = status is ChangeStatus.CREATED or status is ChangeStatus.CHANGED
-    changed = changed or status is WriteStatus.STORED
-    if wrapped is None or changed or count:
-        what = f"{operation.action} {operation.target}"
-        store.events.add(
-            EventKind.ADMIN_ACTION, 0, operation.queue, 0, 0, 0, count, 0, operation.key_name, what
-        )
-    return result
+def _records(store: Store) -> list[ApiKey]:
+    return list(store.api_keys)
+
+
+def _load(store: Store, key: ApiKey) -> str | None:
+    keys = store.api_keys
+    if not is_valid_api_key(key) or keys.named(key.name) or keys.with_digest(key.digest):
+        return f"API key {key.name!r} is invalid or appears twice"
+    if not all(0 <= time_ms <= bounds.MAX_TIME_MS for time_ms in (key.created_ms, key.revoked_ms)):
+        return "a time is out of range"
+    keys.put(key)
+    return None
+
+
+def _rewind(store: Store, _from_ms: int) -> None:
+    now_ms = store.log_time_ms
+    for key in store.api_keys:  # an expiry is an absolute time, and stays
+        created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
+        store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
+
+
+FEATURE = Feature(
+    rules={CreateApiKey: create_api_key, RevokeApiKey: revoke_api_key},
+    sections=(Section(13, feature_levels.API_KEYS, ApiKey, _records, _load),),
+    rewind=_rewind,
+)

@@ -1,17 +1,18 @@
-"""Adds the audit entry of an operation, as part of applying it.
+"""Adds the audit entry and the `admin_action` event of an operation, as part of applying it.
 
 An operation that changes nothing, such as a repeat or one that is refused, adds no entry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
 
+from timeball.cluster.state.hooks import Feature, Rules, Section
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job, JobState
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.api_keys import LIMIT_GRANT
-from timeball.cluster.state.schema.audit import Affected, AuditEntry, AuditNote
+from timeball.cluster.state.schema.audit import Affected, AuditEntry, AuditNote, AuditRetention
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, Audited, Operation
@@ -42,12 +43,30 @@ _OF_LIMITS = (
 )
 
 
-def apply_with_entry(
-    store: Store,
-    audited: Audited,
-    note: AuditNote,
-    rules: Mapping[type, Callable[[Store, Any], object]],
-) -> object:
+def apply_audited(rules: Rules, store: Store, operation: Audited) -> object:
+    """Apply the wrapped operation by its rule, then emit the event unless nothing changed."""
+    wrapped, note = operation.operation, operation.note
+    if note is None:
+        result = None if wrapped is None else rules[type(wrapped)](store, wrapped)
+    else:
+        result = _apply_with_entry(store, operation, note, rules)
+        if not note.emits_event:
+            return result
+    count = 0
+    if isinstance(result, list):
+        count = sum(item is ItemResult.ACCEPTED for item in result)
+    status = getattr(result, "status", result)
+    changed = status is ChangeStatus.CREATED or status is ChangeStatus.CHANGED
+    changed = changed or status is WriteStatus.STORED
+    if wrapped is None or changed or count:
+        what = f"{operation.action} {operation.target}"
+        store.events.add(
+            EventKind.ADMIN_ACTION, 0, operation.queue, 0, 0, 0, count, 0, operation.key_name, what
+        )
+    return result
+
+
+def _apply_with_entry(store: Store, audited: Audited, note: AuditNote, rules: Rules) -> object:
     """Apply the wrapped operation by its rule, and add an entry if it changed anything."""
     operation = audited.operation
     named = _named_jobs(store, operation)
@@ -139,3 +158,26 @@ def _named_queues(store: Store, operation: Operation | None) -> _Queues:
     if isinstance(operation, operations.StartBulk) and (request := operation.request).queue:
         return tuple(sorted({request.queue, request.to_queue} - {""}))
     return ()
+
+
+def _load(store: Store, record: AuditRetention | AuditEntry) -> str | None:
+    log = store.audit
+    if isinstance(record, AuditRetention):
+        log.retention = record
+    elif record.time_ms > store.log_time_ms or (log.entries and record.id <= log.entries[-1].id):
+        return f"audit entry {record.id} is out of order"
+    else:
+        log.add(record)
+    return None
+
+
+def _records(store: Store) -> list[AuditRetention | AuditEntry]:
+    log = store.audit
+    return [log.retention, *log.entries] if log.entries else []
+
+
+FEATURE = Feature(
+    wrappers={Audited: apply_audited},
+    sections=(Section(36, feature_levels.AUDIT_LOG, AuditRetention | AuditEntry, _records, _load),),
+    rewind=lambda store, _from_ms: store.audit.rewind(store.log_time_ms),
+)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.apply import budget, children, jobs
+from timeball.cluster.state.apply import budget, jobs
 from timeball.cluster.state.apply.durable import waiters
-from timeball.cluster.state.archived_letters import take_staged
+from timeball.cluster.state.apply.durable_operations import children
+from timeball.cluster.state.archived.dead_letters import take_staged
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import new_job_bytes

@@ -10,8 +10,9 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.archived_letters import letters_moved
-from timeball.cluster.state.bulk import effects, obstacles
+from timeball.cluster.state.archived.dead_letters import letters_moved
+from timeball.cluster.state.features.bulk import effects, obstacles
+from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.memory import BULK_PART
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState
@@ -124,3 +125,32 @@ def summary(action: BulkAction) -> str:
     target = f" to {request.to_queue}" if request.to_queue else ""
     left = "".join(f", {count} left alone ({reason})" for reason, count in action.left_alone)
     return f"{request.kind} {request.filter}{target} {action.state}: {action.changed} changed{left}"
+
+
+def _load(store: Store, action: BulkAction) -> str | None:
+    if not action.request.is_valid() or store.bulk_actions.get(action.id):
+        return f"bulk action {action.id} is invalid or appears twice"
+    store.bulk_actions.put(action)
+    return None
+
+
+def _rewind(store: Store, _from_ms: int) -> None:
+    now_ms = store.log_time_ms
+    for action in store.bulk_actions:
+        started_ms, finished_ms = min(action.started_ms, now_ms), min(action.finished_ms, now_ms)
+        store.bulk_actions.put(replace(action, started_ms=started_ms, finished_ms=finished_ms))
+
+
+FEATURE = Feature(
+    rules={StartBulk: start, StepBulk: step, StopBulk: stop},
+    sections=(
+        Section(
+            17,
+            feature_levels.BULK_ACTIONS,
+            BulkAction,
+            lambda store: iter(store.bulk_actions),
+            _load,
+        ),
+    ),
+    rewind=_rewind,
+)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget, cleanup
+from timeball.cluster.state.apply import budget, cancellation
 from timeball.cluster.state.apply.durable.tables import start_deadline, wake
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
-from timeball.cluster.state.archived_letters import letters_moved, replay_archived
-from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.archived.dead_letters import letters_moved, replay_archived
+from timeball.cluster.state.features.bulk import obstacles
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
@@ -37,7 +37,7 @@ def cancel(store: Store, execution: Execution, why: str, *, force: bool) -> None
     if execution.job.recurrence is None:
         cancel_job(store, execution.job.id, force)
     else:
-        cleanup.cancel(store, execution, why, force=force)
+        cancellation.cancel(store, execution, why, force=force)
 
 
 def run_now(store: Store, execution: Execution, why: str) -> str:

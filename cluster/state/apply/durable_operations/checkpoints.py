@@ -12,10 +12,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import admission, budget, children, leases
-from timeball.cluster.state.apply.durable import idle, overdraft, room, streams, tables, waiters
+from timeball.cluster.state.apply import budget, leases, limit_usage
+from timeball.cluster.state.apply.durable import (
+    backpressure,
+    idle,
+    overdraft,
+    streams,
+    tables,
+    waiters,
+)
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.durable.replies import announce
+from timeball.cluster.state.apply.durable_operations import children
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.model.durable import (
@@ -64,7 +72,7 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
     if item.uses and not are_valid_uses(item.uses):
         return Written(WriteStatus.INVALID)
     if item.settles:
-        return Written(admission.settle(store, execution, item.name, item.uses))
+        return Written(limit_usage.settle(store, execution, item.name, item.uses))
     known = (execution.table or _NO_TABLE).checkpoints.get(item.name)
     if known is None:
         return _create(store, execution, item)
@@ -72,9 +80,9 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
         return _written(store, WriteStatus.OTHER_KIND, known)
     known = tables.settle_if_due(store, execution, known)
     if item.renews and item.uses and known.acquisition and known.acquisition.token != item.token:
-        known = admission.reopen(store, execution, known, item.uses)
+        known = limit_usage.reopen(store, execution, known, item.uses)
     if item.has_turn:
-        known = admission.try_acquire(store, execution, known)
+        known = limit_usage.try_acquire(store, execution, known)
     return _written(store, WriteStatus.DUPLICATE, known)
 
 
@@ -120,16 +128,20 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not fits:
         return Written(WriteStatus.TABLE_FULL)
     if item.child is not None:
-        refusal = room.refusal_of_child(store, execution, item.child)
+        refusal = backpressure.refusal_of_child(store, execution, item.child)
         if refusal is not None:
             return Written(WriteStatus.NO_ROOM, refusal=refusal)
         if store.level < feature_levels.DRAINING_BUDGET:  # since then, it is charged to the child
-            size += room.child_bytes(item.child)
+            size += backpressure.child_bytes(item.child)
     size += RECORD_BYTES
     if message is not None:  # its bytes only move
         table.remove_first_message(item.message)
-    elif not (room.take_room(store, execution, size) or _ends_items(store, execution, item, size)):
-        refusal = room.refuse(store, execution, size, item.name if item.child is None else "")
+    elif not (
+        backpressure.take_room(store, execution, size) or _ends_items(store, execution, item, size)
+    ):
+        refusal = backpressure.refuse(
+            store, execution, size, item.name if item.child is None else ""
+        )
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
     if item.child is not None:
         checkpoint = children.call(store, execution, checkpoint, item.child, item.shared)
@@ -140,7 +152,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     else:
         tables.add(store, execution, checkpoint)
         if item.has_turn:
-            checkpoint = admission.try_acquire(store, execution, checkpoint)
+            checkpoint = limit_usage.try_acquire(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     if item.awaited is not None:
         waiters.note_wait(store, execution, checkpoint)
@@ -149,7 +161,9 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
         announce(store, execution, reply[1])
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
-    suspend = room.should_suspend(store, execution, size) or _is_about_to_clean_up(execution)
+    suspend = backpressure.should_suspend(store, execution, size) or _is_about_to_clean_up(
+        execution
+    )
     renewed = _renew_attempts(store, execution, item.name)
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
 
@@ -164,7 +178,7 @@ def _ends_items(store: Store, execution: Execution, item: CheckpointWrite, size:
     """The value of a function gets room like its items, which may be what has filled the queue."""
     written = (execution.table or _NO_TABLE).streams
     has_items = written is not None and written.has_source(item.name)
-    return has_items and room.overshoot(store, execution, size)
+    return has_items and backpressure.overshoot(store, execution, size)
 
 
 def _is_about_to_clean_up(execution: Execution) -> bool:
@@ -196,7 +210,7 @@ def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
     abandon(store, [table.children[x.name] for x in dropped if x.name in table.children], ())
     table.drop({one.name for one in dropped})
     if any(one.acquisition for one in dropped):
-        admission.leave_places(store, execution)
+        limit_usage.leave_places(store, execution)
     for one in dropped:
         message = table.first_message(one.message)
         if message is not None and (receive := _receiver(store, execution, table, message)):
@@ -321,7 +335,7 @@ def _deliver(
     size = checkpoint_bytes(received) - checkpoint_bytes(table.checkpoints[received.name])
     if not table.fits(store.level, size):
         return Written(WriteStatus.TABLE_FULL)
-    if not room.take_room(store, execution, size, is_woken=True):
+    if not backpressure.take_room(store, execution, size, is_woken=True):
         refusal = budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
     return Written(WriteStatus.STORED, tables.settle(store, execution, received))

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.memory import RULES_PART
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import bounds, feature_levels, notifications, operations
@@ -151,7 +152,7 @@ def send_test(store: Store, operation: operations.SendTestNotification) -> Chang
     return Changed(ChangeStatus.CREATED, sent.job, sent.nominal_ms)
 
 
-def rewind_rules(store: Store) -> None:
+def _rewind(store: Store, _from_ms: int) -> None:
     """Set the log times that are later than the present back to it."""
     now_ms = store.log_time_ms
 
@@ -178,3 +179,35 @@ def _create(store: Store, rule: NotificationRule, payload: bytes, count: int) ->
 def _cancel(store: Store, sent: Sent | None) -> None:
     if sent is not None and is_on_its_way(sent, store.jobs.get):
         jobs.cancel_job(store, sent.job)
+
+
+def _load(store: Store, rule: NotificationRule) -> str | None:
+    name = rule.definition.name
+    if name in store.notification_rules or not is_valid_rule(store, rule.definition):
+        return f"notification rule {name!r} is invalid or appears twice"
+    if rule.count < 0 or rule.revision > store.applied_index:
+        return f"the state of notification rule {name!r} is invalid"
+    if not 0 <= rule.event_ms <= bounds.MAX_TIME_MS:
+        return "a time is out of range"
+    store.notification_rules[name] = rule
+    return None
+
+
+FEATURE = Feature(
+    rules={
+        operations.PutNotificationRule: put_rule,
+        operations.DeleteNotificationRule: delete_rule,
+        operations.SendTestNotification: send_test,
+        operations.Notify: notify,
+    },
+    sections=(
+        Section(
+            18,
+            feature_levels.NOTIFICATIONS,
+            NotificationRule,
+            lambda store: [rule.stored() for rule in store.notification_rules.values()],
+            _load,
+        ),
+    ),
+    rewind=_rewind,
+)

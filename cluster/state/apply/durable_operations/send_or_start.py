@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.apply import budget, checkpoints, jobs
+from timeball.cluster.state.apply import budget, jobs
 from timeball.cluster.state.apply.durable import replies, tables
 from timeball.cluster.state.apply.durable.endings import child_of
+from timeball.cluster.state.apply.durable_operations import checkpoints
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.durable import RECORD_BYTES, TABLE_BYTES, message_bytes

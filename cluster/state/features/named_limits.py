@@ -1,11 +1,13 @@
-"""Declaring, configuring, holding and deleting named limits. `admission` enforces them."""
+"""Declaring, configuring, holding and deleting named limits. `apply.limit_usage` enforces them."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.overdraft import fits_control
+from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.named_limits import LIMIT_BYTES, key_bytes
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import MAX_SUPERSEDED_LIMITS
 from timeball.cluster.state.schema.named_limits import (
@@ -13,8 +15,12 @@ from timeball.cluster.state.schema.named_limits import (
     MAX_LIMITS,
     NO_OVERRIDE,
     Allowance,
+    AnyLimitRecord,
+    KeyRecord,
+    LeaseShare,
     LimitDefinition,
     Override,
+    OverrideRecord,
 )
 from timeball.cluster.state.schema.operations import (
     ConfigureLimit,
@@ -136,3 +142,47 @@ def is_valid_definition(definition: LimitDefinition) -> bool:
 def is_valid_override(key: str, override: Override) -> bool:
     """Check a key and its override."""
     return len(key) <= MAX_KEY_CHARS and is_valid_allowance(override.over(Allowance()))
+
+
+def _load(store: Store, record: AnyLimitRecord) -> str | None:
+    limits = store.limits
+    match record:
+        case LimitDefinition(name):
+            if name in limits.definitions or not is_valid_definition(record):
+                return f"limit {name!r} is invalid or appears twice"
+            limits.define(record)
+        case OverrideRecord(limit, key, override):
+            if limit not in limits.definitions or not is_valid_override(key, override):
+                return f"the override of key {key!r} of limit {limit!r} is invalid"
+            limits.set_override(limit, key, override)
+        case KeyRecord(limit, key):
+            is_new = limits.state(limit, key) is None
+            meter = limits.load_key(record).meter
+            if not is_new or not (meter is None or meter.is_valid(store.log_time_ms)):
+                return f"the usage of key {key!r} of limit {limit!r} is invalid or appears twice"
+        case LeaseShare(token):
+            if token not in store.leased or token in limits.shares:
+                return f"the share of lease {token} has no lease or appears twice"
+            limits.set_share(token, record, not store.leased[token].is_idle)
+    limits.changed.clear()
+    return None
+
+
+FEATURE = Feature(
+    rules={
+        DeclareLimit: declare_limit,
+        ConfigureLimit: configure_limit,
+        HoldLimit: hold_limit,
+        DeleteLimit: delete_limit,
+    },
+    sections=(
+        Section(
+            23,
+            feature_levels.NAMED_LIMITS,
+            AnyLimitRecord,
+            lambda store: store.limits.records(),
+            _load,
+        ),
+    ),
+    rewind=lambda store, from_ms: store.limits.rewind(from_ms, store.log_time_ms),
+)

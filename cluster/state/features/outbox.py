@@ -7,10 +7,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
 from timeball.cluster.state.apply.job_updates import put_job
-from timeball.cluster.state.apply.send_or_start import send_or_start
 from timeball.cluster.state.apply.workflows.graphs import take_draft
 from timeball.cluster.state.apply.workflows.lifecycle import create_workflow
+from timeball.cluster.state.hooks import Feature, Section
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.operations import (
     CreateWorkflow,
@@ -126,3 +128,18 @@ def release_rows(store: Store, operation: ReleaseRows) -> None:
         if 0 < len(key) <= MAX_KEY_CHARS and key not in receipts.released:
             receipt = receipts.held.get(key) or RowReceipt(key)
             receipts.put(replace(receipt, released_index=store.applied_index))
+
+
+def _load(store: Store, receipt: RowReceipt) -> str | None:
+    if store.outbox.find(receipt.key) or not 0 <= receipt.released_index <= store.applied_index:
+        return f"the receipt of outbox row {receipt.key!r} is invalid or appears twice"
+    store.outbox.put(receipt)
+    return None
+
+
+FEATURE = Feature(
+    rules={SendRow: send_row, ReleaseRows: release_rows},
+    sections=(
+        Section(16, feature_levels.OUTBOX, RowReceipt, lambda store: store.outbox.all(), _load),
+    ),
+)

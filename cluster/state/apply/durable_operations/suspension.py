@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import admission, checkpoints, cleanup, leases
+from timeball.cluster.state.apply import cancellation, leases, limit_usage
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import deadlocks, overdraft, pins, room, tables
+from timeball.cluster.state.apply.durable import backpressure, deadlocks, overdraft, pins, tables
 from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.durable.tables import warn
+from timeball.cluster.state.apply.durable_operations import checkpoints
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES
@@ -61,11 +62,11 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
     if item.drop and not (item.waiting_for or is_interrupted):
         checkpoints.drop(store, execution, item.drop)
     if item.unstarted:
-        admission.give_back(store, execution)
+        limit_usage.give_back(store, execution)
     started_ms = 0 if item.unstarted else item.started_ms
     leases.refund_attempt(store, execution, Outcome.SUSPENDED, started_ms, item.output)
     if is_interrupted:
-        cleanup.resume_or_end(store, execution, TransitionEvent.SUSPEND)
+        cancellation.resume_or_end(store, execution, TransitionEvent.SUSPEND)
     elif item.cleaned_up and execution.cleans_up:
         finish_cancelled(store, execution, TransitionEvent.SUSPEND)
     else:
@@ -136,8 +137,8 @@ def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
         if len(item.restart) > MAX_VALUE_BYTES:
             return ItemResult.TOO_LARGE
         growth = len(item.restart) - (0 if table is None else table.checkpoint_bytes)
-        if growth > 0 and not room.take_room(store, execution, growth):
-            room.refuse(store, execution, growth, RESTART_NAME)
+        if growth > 0 and not backpressure.take_room(store, execution, growth):
+            backpressure.refuse(store, execution, growth, RESTART_NAME)
             return ItemResult.NO_ROOM
     return ItemResult.ACCEPTED
 

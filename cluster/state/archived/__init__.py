@@ -1,0 +1,1 @@
+"""Operations on executions that may have left memory. They carry records from the archive."""
