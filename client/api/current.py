@@ -26,10 +26,11 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, shared_pair
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.sync_client import WORKER_LOOP, SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.messages.durations import either
 from timeball.client.runtime.django_project import backend_options
+from timeball.client.transport.scopes import loop_and_thread
 
 _VARIABLES = (
     connection.URLS_VARIABLE,
@@ -156,6 +157,7 @@ def use_client(
 def set_for_tasks(client: Client) -> None:
     """Make a worker's client current in this context, which its handlers inherit."""
     _in_task.set(LoopPair(client, is_worker=True))
+    WORKER_LOOP.set(loop_and_thread())
 
 
 def is_in_worker() -> bool:

@@ -14,9 +14,8 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.proxy import ProxyTarget, Request, client_proxy, forwarded_methods
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.transport.scopes import PerProcess, current_loop
+from timeball.client.transport.scopes import PerProcess, current_loop, loop_and_thread
 
-_WAITS = ("wait", "wait_for_workflow")
 _SETTINGS = (
     "connection_settings", "direct_urls", "timeout_ms", "attempt_timeout_ms", "read_your_writes",
 )  # fmt: skip
@@ -53,6 +52,8 @@ class LoopPair(Pair):
         self._pid = os.getpid()
         self._background = PerProcess(lambda: _background_target(client))
         self.is_worker = is_worker
+        if is_worker:
+            self.sync_client._worker_loop = loop_and_thread()
 
     @property
     def client(self) -> Client:
@@ -66,25 +67,14 @@ class LoopPair(Pair):
         return self._loop is not None and self._loop.is_running()
 
     def _perform(self, request: Request) -> Any:
-        is_direct = bool(self._client.direct_urls)
-        if self._own is not None and os.getpid() == self._pid:
-            if current_loop() is self._loop:
-                self._check_may_block(request, is_direct)
-            elif not is_direct:
-                return self._own.perform(request)
-        return self._background.get().perform(request)
-
-    def _check_may_block(self, request: Request, is_direct: bool) -> None:
-        if not is_direct:
+        if self._client.direct_urls or self._own is None or os.getpid() != self._pid:
+            return self._background.get().perform(request)
+        if current_loop() is self._loop:
             raise RuntimeError(
                 "a blocking call such as enqueue() would stop the event loop that runs the virtual "
                 "cluster: use `await task.aenqueue(...)`, or call it with asyncio.to_thread"
             )
-        if self.is_worker and request.target in _WAITS and request.kwargs.get("wait_ms") != 0:
-            raise RuntimeError(
-                "waiting for a result would block the worker's event loop, which may have to run "
-                "that job: use `job = await task.aenqueue(...)` and `await job.result()`"
-            )
+        return self._own.perform(request)
 
 
 class _InThreads(Forwarder):

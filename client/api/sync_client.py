@@ -18,6 +18,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from contextvars import ContextVar
 from random import Random
 from types import MethodType, TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
@@ -30,14 +31,19 @@ from timeball.client.definitions.times import Duration
 from timeball.client.runtime.running import Watch, watch_for_call, watching
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
+from timeball.client.transport.scopes import loop_and_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_WAITS = frozenset(
-    {"wait", "wait_for_workflow", "wait_for_bulk", "wait_for_reply", "stream", "events"}
-)
+_WAITS = frozenset({
+    "wait", "wait_for_workflow", "wait_for_bulk", "wait_for_reply", "stream", "events", "claim",
+    "cancellations",
+})  # fmt: skip
 """The methods that wait for something other than a response."""
+
+WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
+"""In a worker and its handlers, the worker's `loop_and_thread`."""
 
 
 def blocking(
@@ -70,8 +76,9 @@ class SyncClient:
 
     It has the arguments, methods and exceptions of `Client`, except `gather_creates_ms`. A call
     blocks its thread for at most `timeout_ms`, plus the `wait_ms` of a long poll. It works inside a
-    running event loop, but blocks that loop. Use ``with SyncClient(urls) as client``, or call
-    `close`.
+    running event loop, but blocks that loop. In an async task, a method that would wait, such as
+    `wait` or `stream`, therefore raises RuntimeError. Use ``with SyncClient(urls) as client``, or
+    call `close`.
 
     Args:
         connections: Maximum number of idle connections that are kept open.
@@ -79,6 +86,9 @@ class SyncClient:
         monotonic_ms: For tests: the monotonic clock, in milliseconds.
         pause: For tests: sleeps for a number of seconds.
     """
+
+    _worker_loop: object = None
+    """The `loop_and_thread` of the worker whose client this is."""
 
     def __init__(
         self,
@@ -144,12 +154,26 @@ class SyncClient:
     ) -> Any:
         bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
         is_wait = method.__name__ in _WAITS
+        will_wait = is_wait and _will_wait({**(method.__kwdefaults__ or {}), **kwargs})
         if inspect.isasyncgenfunction(method):
-            return _stepped(bound(*args, **kwargs), is_wait)
+            check = self._check_may_wait if will_wait else lambda: None
+            return _stepped(bound(*args, **kwargs), is_wait, check)
+        if will_wait:
+            self._check_may_wait()
         if (watch := watch_for_call(is_wait=is_wait)) is None:
             return run_sync(bound(*args, **kwargs))
         with watching(watch):
             return run_sync(bound(*args, **kwargs))
+
+    def _check_may_wait(self) -> None:
+        """Raise RuntimeError if a wait here would stop a worker's event loop."""
+        here = loop_and_thread()
+        if here is not None and here in (self._worker_loop, WORKER_LOOP.get()):
+            raise RuntimeError(
+                "this wait would block the worker's event loop, which may have to run the job that "
+                "it waits for. Get the job with `await task.aenqueue(...)` or `await "
+                "task.ajob(id)` and await its methods, or use current_client() or asyncio.to_thread"
+            )
 
     close = blocking(Client.close)
 
@@ -300,14 +324,23 @@ class SyncClient:
     take_snapshot = blocking(Client.take_snapshot)
 
 
-def _stepped(items: AsyncGenerator[Any, Any], is_wait: bool) -> Iterator[Any]:
+def _will_wait(keywords: Mapping[str, Any]) -> bool:
+    wait_ms = keywords.get("wait_ms")
+    return bool(keywords.get("follow", True) and (wait_ms is None or wait_ms))
+
+
+def _stepped(
+    items: AsyncGenerator[Any, Any], is_wait: bool, check: Callable[[], None]
+) -> Iterator[Any]:
     """Iterate over items whose generator never suspends. Closing it releases its connection.
 
     A stream is one long call. In a list, each item is a call, so a clean-up may take its time.
+    `check` runs before each item, because any thread may advance the iterator.
     """
     watch: Watch | None = None
     try:
         while True:
+            check()
             watch = watch if watch and is_wait else watch_for_call(is_wait=is_wait)
             if watch is None:
                 item = run_sync(items.asend(None))

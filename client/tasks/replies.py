@@ -7,7 +7,7 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from timeball.client.api.sync_client import run_sync
+from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import TYPES_KEY, MessageSent, RequestView
 from timeball.client.outbox.destination import wait_limit
@@ -101,6 +101,8 @@ def reply_of(
 async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: Any) -> Any:
     call, kind = handle._call, type_of(reply_type)  # a bad one must fail before the send
     wait_ms = duration_ms(wait_limit(None, wait), "wait")
+    if wait_ms and isinstance(client := vars(handle).get("client"), SyncClient):
+        client._check_may_wait()  # before the send, or each retry would leave a request
     sent: MessageSent = await call("send_request", **message)
     if wait_ms and (context := calling_execution()) is not None:
         request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -28,6 +29,12 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
+
+
+def loop_and_thread() -> object:
+    """Identify the running event loop, or return None. Under gevent, other threads see it too."""
+    loop = current_loop()
+    return None if loop is None else (loop, threading.get_ident())
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

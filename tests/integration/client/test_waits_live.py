@@ -8,7 +8,16 @@ import pytest
 
 from support.tasks import blocked
 from timeball import TaskFailed, configure, current_execution, task
-from timeball.client import Client, SyncClient, Worker, current_client, current_sync_client
+from timeball.client import (
+    Client,
+    Outbox,
+    ReplyTimeout,
+    Retry,
+    SyncClient,
+    Worker,
+    current_client,
+    current_sync_client,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -95,3 +104,41 @@ async def test_soft_timeout_ends_a_wait_of_a_plain_task(shared_cluster, limited)
     async with working(shared_cluster, limited) as client:
         job = await limited.submit(client)
         assert await job.result(wait=MAX_WAIT) == "scheduled"
+
+
+async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluster, tmp_path):
+    def error_of(call):
+        try:
+            call()
+        except Exception as error:  # noqa: BLE001
+            return "refused" if "block the worker's event loop" in str(error) else type(error)
+
+    @task(queue="blocking-waits")
+    async def wait_in_loop() -> None:
+        client, job = current_sync_client(), blocked.never.enqueue()
+        waits = {
+            "result": lambda: job.result(wait=BRIEFLY),
+            "ask": lambda: job.ask("price", wait=BRIEFLY),
+            "stream": lambda: list(job.stream("out", wait=BRIEFLY)),
+            "events": lambda: next(client.events(after="invalid")),
+            "bulk": lambda: client.wait_for_bulk("1"),
+            "workflow": lambda: client.wait_for_workflow("1"),
+            "claim": lambda: client.claim(worker="w", queue="empty", wait_ms=BRIEFLY),
+            "outbox": lambda: Outbox(tmp_path / "shop.db").created("outbox:1"),
+            "own client": lambda: own.wait(job.id, wait_ms=BRIEFLY),
+        }
+        errors = {name: error_of(wait) for name, wait in waits.items()}
+        assert errors == dict.fromkeys(waits, "refused"), str(errors)
+        assert not list(client.unread_messages(job.id)), "a refused ask sends nothing"
+
+        assert error_of(lambda: job.result(wait=timedelta(0))) is TimeoutError
+        assert error_of(lambda: job.ask("price", wait=timedelta(0))) is ReplyTimeout
+        assert list(job.stream("out", follow=False)) == []
+        assert error_of(lambda: client.claim(worker="w", queue="empty")) is None
+        items = client.stream(job.id, "out", wait_ms=BRIEFLY)
+        assert await asyncio.to_thread(error_of, lambda: list(items)) is TimeoutError
+
+    with SyncClient(shared_cluster.urls) as own:
+        async with working(shared_cluster, wait_in_loop) as client:
+            job = await wait_in_loop.with_options(retry=Retry(1)).submit(client)
+            await job.result(wait=MAX_WAIT)

@@ -41,6 +41,14 @@ RULES = (
         ["test_another_thread_repeats_the_request_of_one_that_is_interrupted"],
     ),
     Mutant(
+        "blocking-wait-in-worker-loop",
+        "No client may block a worker's event loop with a wait.",
+        "client/api/sync_client.py::SyncClient._check_may_wait",
+        "WORKER_LOOP.get()",
+        "None",
+        ["test_blocking_waits_in_an_async_task_are_refused_at_once"],
+    ),
+    Mutant(
         "soft-timeout-in-protected-code",
         "A soft timeout is not raised in the worker's own code, or while logging holds a lock.",
         "client/handlers/soft_timeout/delivery.py::LimitedCall._is_in_task",
