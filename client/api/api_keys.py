@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.messages import ApiKeyRole, Consistency
@@ -17,10 +18,12 @@ from timeball.client.transport.flow import HttpCall, encode_request
 class ApiKeyCalls(BaseClient):
     """The API key methods of `Client`. Managing keys needs an admin key for all queues."""
 
+    @facts.reads()
     async def identity(self) -> messages.Identity:
         """Return the name, roles and queues of this client's API key. Any key may call it."""
         return await self._get("/v1/identity", messages.Identity)
 
+    @facts.changes()
     async def create_api_key(
         self,
         name: str,
@@ -64,6 +67,7 @@ class ApiKeyCalls(BaseClient):
         call = HttpCall("POST", "/v1/apikeys", messages.ApiKeyCreated, encode_request(body))
         return replace(await self._call(call), key=key)
 
+    @facts.reads()
     async def api_keys(
         self,
         *,
@@ -77,6 +81,7 @@ class ApiKeyCalls(BaseClient):
             for key in page.api_keys:
                 yield key
 
+    @facts.changes()
     async def revoke_api_key(self, name: str) -> messages.ApiKeyView:
         """Revoke an API key permanently. Its open long polls and event streams end.
 

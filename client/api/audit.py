@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
 from timeball.client.definitions.times import Time
 from timeball.client.messages import Consistency
@@ -13,6 +14,7 @@ from timeball.client.messages import Consistency
 class AuditCalls(BaseClient):
     """The audit log method of `Client`."""
 
+    @facts.reads()
     async def audit_log(
         self,
         *,

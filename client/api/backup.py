@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from timeball.client import errors
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
 from timeball.client.messages.backup import BACKUP_MEDIA_TYPE, BackupDecoder, BackupInfo
 from timeball.client.transport.flow import NoReply
@@ -24,6 +25,7 @@ MAX_DOWNLOADS = 3
 class BackupCalls(BaseClient):
     """The backup method of `Client`."""
 
+    @facts.reads()
     async def backup(
         self,
         path: str | os.PathLike[str],

@@ -8,6 +8,7 @@ from typing import Any, TypedDict, Unpack
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls, search_parameters
 from timeball.client.definitions.times import Time, instant
@@ -65,6 +66,7 @@ class BulkCalls(ExecutionCalls):
             fields["job"] = await self._job_id_to_change(fields["job"])
         return fields
 
+    @facts.reads()
     async def preview_bulk(
         self,
         action: BulkKind,
@@ -85,6 +87,7 @@ class BulkCalls(ExecutionCalls):
             total = _sum(total, part)
         return total
 
+    @facts.changes()
     async def start_bulk(
         self,
         action: BulkKind,
@@ -119,6 +122,7 @@ class BulkCalls(ExecutionCalls):
             HttpCall("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
         )
 
+    @facts.reads()
     async def bulk_action(
         self, bulk_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> BulkAction:
@@ -126,6 +130,7 @@ class BulkCalls(ExecutionCalls):
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/bulk/{segment(bulk_id)}", BulkAction, **fresh)
 
+    @facts.reads()
     async def bulk_actions(
         self, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> list[BulkAction]:
@@ -133,6 +138,7 @@ class BulkCalls(ExecutionCalls):
         fresh = self._freshness(consistency, min_index)
         return (await self._get("/v1/bulk", messages.BulkActionList, **fresh)).actions
 
+    @facts.reads(waits=True)
     async def wait_for_bulk(
         self, bulk_id: str, *, on_progress: Callable[[BulkAction], None] | None = None
     ) -> BulkAction:
@@ -149,6 +155,7 @@ class BulkCalls(ExecutionCalls):
             if on_progress is not None:
                 on_progress(action)
 
+    @facts.changes()
     async def stop_bulk(self, bulk_id: str) -> BulkAction:
         """Stop a bulk action, unless it has ended. What it has done stays done."""
         return await self._call(HttpCall("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))

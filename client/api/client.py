@@ -10,6 +10,7 @@ from typing import Any, Unpack
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
@@ -18,12 +19,7 @@ from timeball.client.api.batching import LoopBatcher, ThreadBatcher
 from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.api.create_middleware import (
-    CreateMiddleware,
-    around_create_many,
-    chain,
-    replayable,
-)
+from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
@@ -173,7 +169,7 @@ class Client(
         await super().close()
 
     @shows_keywords(CreateKeywords)
-    @replayable
+    @facts.changes(shown_as="enqueue")
     async def create(
         self,
         *,
@@ -246,7 +242,7 @@ class Client(
         finally:
             self._creating.pop()
 
-    @replayable
+    @facts.changes(shown_as="enqueue")
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.
 
@@ -278,28 +274,3 @@ class Client(
             "POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE
         )
         return (await self._call(call)).results
-
-
-_CHANGES = {
-    "jobs": "cancel update_job put_job pause_job resume_job backfill_job",
-    "executions": "pause_execution resume_execution",
-    "schedules": "declare_schedules apply_schedules",
-    "tasks": "enqueue_task declare_tasks",
-    "durable tasks": "send_message end_sleep",
-    "workflows": "cancel_workflow retry_workflow",
-    "dead letters": "replay purge replay_matching purge_matching",
-    "bulk actions": "start_bulk stop_bulk",
-    "queues": "put_queue update_queue clear_queue_limits declare_queues pause_queue drain_queue"
-    " resume_queue",
-    "limits": "set_limit clear_limit pause_limit resume_limit hold_limit delete_limit",
-    "workers": "remove_worker quiet_worker terminate_worker resume_worker",
-    "versions": "drain_version resume_version move_runs",
-    "notifications": "put_notification_rule delete_notification_rule send_test_notification",
-    "API keys": "create_api_key revoke_api_key",
-    "members": "add_member move_member remove_member transfer_leadership",
-    "maintenance": "repair_time take_snapshot clean_store reset_stores",
-}
-"""The methods that change something, apart from those that start work and a worker's protocol."""
-
-for _name in " ".join(_CHANGES.values()).split():
-    setattr(Client, _name, replayable(getattr(Client, _name)))

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, job_id_of, segment
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import OLDEST, Consistency
@@ -16,6 +17,7 @@ from timeball.client.transport.sse import follow_events
 class ClusterCalls(BaseClient):
     """The cluster methods of `Client`."""
 
+    @facts.reads(waits=True)
     async def events(
         self,
         *,
@@ -67,6 +69,7 @@ class ClusterCalls(BaseClient):
             async for event in events:
                 yield event
 
+    @facts.reads()
     async def cluster(
         self, *, digest: bool = False, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ClusterView:
@@ -74,22 +77,27 @@ class ClusterCalls(BaseClient):
         query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
         return await self._get("/v1/cluster", messages.ClusterView, **query)
 
+    @facts.reads()
     async def node_statuses(self) -> messages.NodeStatusList:
         """Return every node's own status, including its version and free disk space."""
         return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
 
+    @facts.reads()
     async def findings(self) -> messages.FindingList:
         """Return what needs attention. It needs no quorum, so it may then be out of date."""
         return await self._get("/v1/attention", messages.FindingList)
 
+    @facts.reads()
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""
         return await self._get(f"/v1/cluster/nodes/{segment(node)}", messages.Replacement)
 
+    @facts.reads()
     async def members(self) -> messages.Membership:
         """Return the members as the leader has them, with the progress of those that catch up."""
         return await self._get("/v1/cluster/members", messages.Membership)
 
+    @facts.changes()
     async def add_member(self, name: str, *, raft: str, http: str) -> messages.Membership:
         """Add a node. It has no vote until it has been started and has caught up.
 
@@ -107,6 +115,7 @@ class ClusterCalls(BaseClient):
         body = messages.NewMember(name=name, raft=raft, http=http)
         return await self._change_members("POST", "members", body)
 
+    @facts.changes()
     async def move_member(
         self, name: str, *, raft: str | None = None, http: str | None = None
     ) -> messages.Membership:
@@ -119,6 +128,7 @@ class ClusterCalls(BaseClient):
         body = messages.MemberMove(raft=raft, http=http)
         return await self._change_members("PATCH", f"members/{segment(name)}", body)
 
+    @facts.changes()
     async def remove_member(self, name: str, *, lose_history: bool = False) -> messages.Membership:
         """Remove a node, whether it is running, dead or the leader. Safe to repeat.
 
@@ -133,6 +143,7 @@ class ClusterCalls(BaseClient):
         path = f"members/{segment(name)}{'?lose_history=true' if lose_history else ''}"
         return await self._change_members("DELETE", path, None)
 
+    @facts.changes()
     async def transfer_leadership(self, name: str) -> messages.Membership:
         """Make a node the leader. Safe to repeat.
 
@@ -149,6 +160,7 @@ class ClusterCalls(BaseClient):
         path, repeat = f"/v1/cluster/{path}", Repeat.ALWAYS_SAFE
         return await self._call(HttpCall(method, path, messages.Membership, encoded, repeat=repeat))
 
+    @facts.changes()
     async def repair_time(self) -> messages.TimeRepaired:
         """Move the cluster's log time back to the present after wrong clocks pushed it ahead.
 
@@ -159,6 +171,7 @@ class ClusterCalls(BaseClient):
             HttpCall("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )
 
+    @facts.changes()
     async def take_snapshot(self) -> messages.SnapshotBegun:
         """Make the responding node write a snapshot. To choose the node, use a single URL.
 

@@ -1,22 +1,11 @@
-"""What surrounds the client calls that change something: middleware, and the enqueue log.
-
-`timeball.client.middleware` describes and exports the middleware. The log is that of the running
-execution. A durable task's replay gets the calls' earlier results from it; see
-`handlers.enqueue_log`. A call goes through the log once, in its handler's process, however many
-clients pass it on.
-"""
+"""The middleware around creates, which `timeball.client.middleware` describes and exports."""
 
 from __future__ import annotations
 
-import functools
-import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
-from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.runtime.running import ON_CHANGE, calling_execution
 
 Given = TypeVar("Given")
 Made = TypeVar("Made")
@@ -27,15 +16,6 @@ CreateMiddleware = Callable[[NewJob, Create], Awaitable[JobCreated]]
 
 CreateMany = Callable[[Sequence[NewJob]], Awaitable[list[JobCreated]]]
 CreateManyMiddleware = Callable[[Sequence[NewJob], CreateMany], Awaitable[list[JobCreated]]]
-Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
-"""Makes a call with these positional and keyword arguments."""
-Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
-
-LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
-"""The execution whose log has already seen the current call."""
-
-REPLAYABLE: dict[str, Callable[..., Any]] = {}
-"""The methods of `Client` that a durable task calls once, by name."""
 
 
 def for_create_many(
@@ -76,48 +56,3 @@ def _before(
         return await one(given, following)
 
     return call
-
-
-def replayable(method: Method) -> Method:
-    """Pass a method through the enqueue log. Its return annotation decodes the stored result."""
-    REPLAYABLE[method.__name__] = method
-
-    @functools.wraps(method)
-    async def call(client: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if calling_execution() is None and not ON_CHANGE:
-            return await method(client, *args, **kwargs)
-
-        def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[Any]:
-            return method(client, *args, **kwargs)
-
-        is_transactional = getattr(client, "is_transactional", False)  # a handle has none
-        blocking = getattr(client, "_is_blocking", True)
-        return await through_log(method.__name__, args, kwargs, send, is_transactional, blocking)
-
-    return cast("Method", call)
-
-
-async def through_log(
-    method: str,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    send: Send,
-    is_transactional: bool = False,
-    blocking: bool = True,
-) -> Any:
-    """Return what `send` returns, or what it has returned in an earlier run.
-
-    `blocking` says that the caller may be unable to suspend.
-    """
-    context = calling_execution()
-    if context is None and method in REPLAYABLE:
-        ON_CHANGE.get(threading.current_thread(), lambda: None)()
-    if context is None or LOGGED.get() is context or method not in REPLAYABLE:
-        return await send(args, kwargs)
-    outer = LOGGED.set(context)
-    try:
-        log = context.enqueues()
-        return await log.start(method, args, kwargs, send, is_transactional, blocking)
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            LOGGED.reset(outer)

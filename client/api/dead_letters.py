@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypedDict, Unpack
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import log_warnings, paginate
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
@@ -40,6 +41,7 @@ class DeadLetterCalls(ExecutionCalls):
     """The dead-letter methods of `Client`."""
 
     @shows_keywords(DeadFilters)
+    @facts.reads()
     async def dead(
         self,
         *,
@@ -70,6 +72,7 @@ class DeadLetterCalls(ExecutionCalls):
                 yield execution
 
     @shows_keywords(DeadFilters)
+    @facts.reads()
     async def dead_groups(
         self,
         *,
@@ -88,6 +91,7 @@ class DeadLetterCalls(ExecutionCalls):
             "/v1/dead/groups", messages.DeadGroups, **query, limit=limit, **fresh
         )
 
+    @facts.changes()
     async def replay(
         self, execution_ids: Sequence[str], *, from_checkpoint: str | None = None
     ) -> list[messages.Replayed]:
@@ -107,6 +111,7 @@ class DeadLetterCalls(ExecutionCalls):
             results.extend(response.results)
         return results
 
+    @facts.changes()
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
         """Delete dead executions. Returns one result per id, in order."""
         results: list[messages.Purged] = []
@@ -125,6 +130,7 @@ class DeadLetterCalls(ExecutionCalls):
             return given  # its result says that it is unknown
 
     @shows_keywords(DeadFilters)
+    @facts.changes()
     async def replay_matching(
         self, *, limit: int | None = None, **filters: Unpack[DeadFilters]
     ) -> int:
@@ -139,6 +145,7 @@ class DeadLetterCalls(ExecutionCalls):
         return await self._move("replay", _given(filters), limit)
 
     @shows_keywords(DeadFilters)
+    @facts.changes()
     async def purge_matching(
         self, *, limit: int | None = None, **filters: Unpack[DeadFilters]
     ) -> int:

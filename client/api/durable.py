@@ -10,8 +10,9 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import log_warnings, segment
-from timeball.client.api.create_middleware import chain, replayable
+from timeball.client.api.create_middleware import chain
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
 from timeball.client.compatibility.older_servers import needing_durable_tasks
@@ -42,6 +43,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
     _middleware: Sequence[Any]
     _warn_of: Callable[..., None]
 
+    @facts.changes(of_handle=True, takes="message")
     async def send_message(
         self,
         execution_id: str | None,
@@ -73,7 +75,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         message = replace(message, idempotency_key=idempotency_key, queue=queue)
         return await self._send_to(execution_id, message, "/v1/messages", "durable tasks")
 
-    @replayable
+    @facts.changes(of_handle=True, takes="message")
     async def send_request(
         self,
         execution_id: str | None,
@@ -94,6 +96,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         message = replace(message, idempotency_key=idempotency_key, queue=queue)
         return await self._send_to(execution_id, message, "/v1/requests", "requests", wait_for_room)
 
+    @facts.reads(waits=True, of_handle=True)
     async def wait_for_reply(
         self,
         execution_id: str,
@@ -122,7 +125,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             view = await self._following(execution_id, poll)
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
-    @replayable
+    @facts.changes(takes="message")
     async def send_or_start(
         self,
         job: messages.NewJob,
@@ -203,6 +206,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
                     raise
                 recipient = error.replaced_by  # it was rescheduled
 
+    @facts.changes()
     async def end_sleep(self, execution_id: str, name: str | None = None) -> messages.SleepEnded:
         """End an execution's sleep now: the one with this name, or else all, or its snooze.
 
@@ -213,7 +217,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         with needing_durable_tasks():
             return await self._call(HttpCall("POST", path, messages.SleepEnded, body))
 
-    @replayable
+    @facts.changes()
     async def continue_execution(
         self,
         execution_id: str,
@@ -247,6 +251,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         log_warnings(created.warnings)
         return created
 
+    @facts.reads()
     async def checkpoints(
         self,
         execution_id: str,
@@ -261,6 +266,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         ):
             yield one
 
+    @facts.reads()
     async def unread_messages(
         self,
         execution_id: str,
@@ -273,6 +279,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         async for one in self._items(execution_id, "messages", page_size, consistency, min_index):
             yield one
 
+    @facts.reads(waits=True)
     async def stream(
         self,
         execution_id: str,
@@ -342,6 +349,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
                 for item in getattr(page, what):
                     yield item
 
+    @facts.changes(logged=False)
     async def write_checkpoints(
         self, items: Sequence[messages.CheckpointWrite], *, timeout_ms: Duration | None = None
     ) -> list[messages.CheckpointResult]:
@@ -356,6 +364,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
                 results += (await self._call(call, timeout_ms)).results
         return results
 
+    @facts.changes(logged=False)
     async def suspend(
         self, items: Sequence[messages.Suspension], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:

@@ -8,6 +8,7 @@ from typing import Any, TypedDict, TypeVar, Unpack
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import JOB_ID, job_id_of, read_call, segment
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.api.stored_values import StoreCalls
@@ -87,6 +88,7 @@ def _quoted(text: str) -> str:
 class ExecutionCalls(StoreCalls):
     """The execution methods of `Client`."""
 
+    @facts.reads(of_handle=True)
     async def execution(
         self, execution_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ExecutionView:
@@ -100,6 +102,7 @@ class ExecutionCalls(StoreCalls):
             execution_id, lambda path: self._get(path, messages.ExecutionView, **fresh)
         )
 
+    @facts.reads(waits=True, of_handle=True)
     async def wait(
         self, execution_id: str, *, wait_ms: Duration = 30_000
     ) -> messages.ExecutionView:
@@ -142,6 +145,7 @@ class ExecutionCalls(StoreCalls):
             return execution.execution_id
         raise NotFound(f"the execution of job {job_id} is no longer retained")
 
+    @facts.changes(of_handle=True)
     async def pause_execution(
         self, execution_id: str, *, reason: str = ""
     ) -> messages.PauseChanged:
@@ -153,6 +157,7 @@ class ExecutionCalls(StoreCalls):
         """
         return await self._set_paused(execution_id, "pause", messages.PauseRequest(reason))
 
+    @facts.changes(of_handle=True)
     async def resume_execution(self, execution_id: str) -> messages.PauseChanged:
         """Let a paused execution go on. Raises `NotFound`."""
         return await self._set_paused(execution_id, "resume", None)
@@ -217,6 +222,7 @@ class ExecutionCalls(StoreCalls):
             with polls.pause(early_returns) as pause_ms:
                 await self._transport.drive(pausing(min(pause_ms, by_ms - now_ms)))
 
+    @facts.reads()
     async def executions(
         self,
         *,
@@ -263,6 +269,7 @@ class ExecutionCalls(StoreCalls):
                 yield execution
 
     @shows_keywords(SearchFilters)
+    @facts.reads()
     async def search_executions(
         self,
         query: str | None = None,
@@ -303,6 +310,7 @@ class ExecutionCalls(StoreCalls):
             for execution in page.executions:
                 yield execution
 
+    @facts.reads()
     async def search_page(
         self,
         query: str | None = None,
@@ -321,6 +329,7 @@ class ExecutionCalls(StoreCalls):
         given = search_parameters(query, filters) | self._freshness(consistency, min_index)
         return await self._get(_SEARCH, messages.SearchPage, **given, cursor=cursor, limit=limit)
 
+    @facts.reads()
     async def names(
         self, text: str = "", *, queue: str | None = None, limit: int = 10
     ) -> messages.Names:
@@ -333,6 +342,7 @@ class ExecutionCalls(StoreCalls):
             "/v1/history/names", messages.Names, text=text, queue=queue, limit=limit, **fresh
         )
 
+    @facts.reads()
     async def statistics(
         self,
         *,

@@ -8,8 +8,8 @@ from typing import Any
 from msgspec import UNSET
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import job_segment, segment
-from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.definitions.times import Duration, Time
 from timeball.client.messages import Consistency
@@ -19,6 +19,7 @@ from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 class JobCalls(ExecutionCalls):
     """The methods of `Client` for existing jobs, and for the relays of an outbox."""
 
+    @facts.reads(of_handle=True)
     async def job(
         self,
         job_id: str,
@@ -35,6 +36,7 @@ class JobCalls(ExecutionCalls):
         fresh = self._freshness(consistency, min_index)
         return await self._get_job(f"/v1/jobs/{job_segment(job_id)}", show_sensitive, **fresh)
 
+    @facts.reads()
     async def jobs(
         self,
         *,
@@ -75,7 +77,7 @@ class JobCalls(ExecutionCalls):
             for job in page.jobs:
                 yield job
 
-    @replayable
+    @facts.changes()
     async def rerun(
         self,
         job_id: str,
@@ -106,6 +108,7 @@ class JobCalls(ExecutionCalls):
         path = f"/v1/jobs/{job_segment(job_id)}/rerun"
         return await self._create(path, messages.JobCreated, body, request_id)
 
+    @facts.changes(of_handle=True)
     async def cancel(
         self, job_id: str, *, force: bool = False, children: bool = False
     ) -> messages.JobCancelled:
@@ -120,6 +123,7 @@ class JobCalls(ExecutionCalls):
         body = encode_request(messages.JobCancel(force, children)) if force or children else None
         return await self._call(HttpCall("POST", path, messages.JobCancelled, body))
 
+    @facts.changes(logged=False)
     async def send_outbox_rows(
         self,
         rows: Sequence[messages.OutboxRow],
@@ -142,6 +146,7 @@ class JobCalls(ExecutionCalls):
             HttpCall("POST", path, messages.RowsSent, body, repeat=safe), timeout_ms
         )
 
+    @facts.changes(logged=False)
     async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:
         """Let the cluster forget up to 1,000 rows that are durably marked as sent. For relays."""
         body = encode_request({"keys": list(keys)})

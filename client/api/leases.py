@@ -8,6 +8,7 @@ from typing import TypeVar
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
 from timeball.client.definitions.times import Duration, duration_ms
@@ -26,6 +27,7 @@ T = TypeVar("T")
 class LeaseCalls(BaseClient):
     """The methods of `Client` that `Worker` is built on."""
 
+    @facts.changes(logged=False, waits=True)
     async def claim(
         self,
         *,
@@ -97,6 +99,7 @@ class LeaseCalls(BaseClient):
         )
         return await self._call(call, timeout_ms)
 
+    @facts.changes(logged=False)
     async def withdraw_claims(
         self, request_ids: Sequence[str], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
@@ -108,10 +111,12 @@ class LeaseCalls(BaseClient):
             results += (await self._call(call, timeout_ms)).results
         return results
 
+    @facts.changes(logged=False)
     async def start(self, items: Sequence[messages.Hold]) -> list[messages.Report]:
         """Report that attempts have started (optional for short work). Returns one result each."""
         return await self._report("start", items)
 
+    @facts.changes(logged=False)
     async def complete(
         self, items: Sequence[messages.Success], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
@@ -121,22 +126,26 @@ class LeaseCalls(BaseClient):
         """
         return await self._report("complete", items, timeout_ms)
 
+    @facts.changes(logged=False)
     async def fail(
         self, items: Sequence[messages.Failure], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
         """Report failed attempts, which the retry policy then handles. Returns one result each."""
         return await self._report("fail", items, timeout_ms)
 
+    @facts.changes(logged=False)
     async def release(
         self, items: Sequence[messages.Hold], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
         """Return executions to their queue without using an attempt. Returns one result each."""
         return await self._report("release", items, timeout_ms)
 
+    @facts.changes(logged=False)
     async def decline(self, items: Sequence[messages.Decline]) -> list[messages.Report]:
         """Leave executions to workers with other code. After a `refusal`, the lease continues."""
         return await self._report("decline", items)
 
+    @facts.changes(logged=False)
     async def heartbeat(
         self,
         items: Sequence[messages.Hold | messages.Beat],

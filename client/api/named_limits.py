@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.named_limits import AnyLimit, name_and_key
 from timeball.client.definitions.times import Duration, duration_ms
@@ -23,6 +24,7 @@ class LimitCalls(BaseClient):
     otherwise on the whole limit.
     """
 
+    @facts.reads()
     async def limits(
         self, *, page_size: int = 100, consistency: Consistency = "applied", min_index: int = 0
     ) -> AsyncIterator[LimitView]:
@@ -32,6 +34,7 @@ class LimitCalls(BaseClient):
             for each in page.limits:
                 yield each
 
+    @facts.reads()
     async def limit(
         self,
         limit: AnyLimit,
@@ -45,6 +48,7 @@ class LimitCalls(BaseClient):
         fresh = self._freshness(consistency, min_index)
         return await self._get(_path(name), LimitView, key=text, **fresh)
 
+    @facts.reads()
     async def limit_keys(
         self,
         limit: AnyLimit,
@@ -64,6 +68,7 @@ class LimitCalls(BaseClient):
             for each in page.limits:
                 yield each
 
+    @facts.changes(takes="limit")
     async def set_limit(
         self,
         limit: AnyLimit,
@@ -85,18 +90,22 @@ class LimitCalls(BaseClient):
             limit, key, max_concurrency=max_concurrency, rate_limit=rate_limit
         )
 
+    @facts.changes(takes="limit")
     async def clear_limit(self, limit: AnyLimit, *, key: object = UNSET) -> LimitView:
         """Undo `set_limit`: a key follows its limit again, and a limit its declaration."""
         return await self._update_limit(limit, key, reset=True)
 
+    @facts.changes(takes="limit")
     async def pause_limit(self, limit: AnyLimit, *, key: object = UNSET) -> LimitView:
         """Start nothing that uses the limit or the key, until `resume_limit`."""
         return await self._update_limit(limit, key, paused=True)
 
+    @facts.changes(takes="limit")
     async def resume_limit(self, limit: AnyLimit, *, key: object = UNSET) -> LimitView:
         """End a pause and a hold. Those of the whole limit and of each key are separate."""
         return await self._update_limit(limit, key, paused=False)
 
+    @facts.changes(takes="limit")
     async def hold_limit(
         self, limit: AnyLimit, until: Duration | datetime, *, key: object = UNSET
     ) -> LimitView:
@@ -112,6 +121,7 @@ class LimitCalls(BaseClient):
         path = f"{_path(name)}/hold"
         return await self._call(HttpCall("POST", path, LimitView, body, repeat=Repeat.ALWAYS_SAFE))
 
+    @facts.changes(takes="limit")
     async def delete_limit(self, name: str) -> LimitView:
         """Delete a limit with all that was set for its keys. Jobs that still name it wait."""
         return await self._call(HttpCall("DELETE", _path(name), LimitView))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.times import Duration, duration_ms, normalized
 from timeball.client.messages import Consistency, NotificationCondition, NotificationJob
@@ -14,6 +15,7 @@ _RULES = "/v1/notification-rules"
 class NotificationCalls(BaseClient):
     """The notification methods of `Client`. Changing a rule needs the admin role."""
 
+    @facts.changes()
     async def put_notification_rule(
         self,
         name: str,
@@ -57,6 +59,7 @@ class NotificationCalls(BaseClient):
         path, result = f"{_RULES}/{segment(name)}", messages.NotificationRuleChanged
         return await self._call(HttpCall("PUT", path, result, encode_request(body)))
 
+    @facts.reads()
     async def notification_rules(
         self, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> list[messages.NotificationRuleView]:
@@ -64,11 +67,13 @@ class NotificationCalls(BaseClient):
         fresh = self._freshness(consistency, min_index)
         return (await self._get(_RULES, messages.NotificationRuleList, **fresh)).rules
 
+    @facts.changes()
     async def delete_notification_rule(self, name: str) -> messages.NotificationRuleChanged:
         """Delete a rule, and cancel its undelivered notifications. Raises `NotFound`."""
         path = f"{_RULES}/{segment(name)}"
         return await self._call(HttpCall("DELETE", path, messages.NotificationRuleChanged))
 
+    @facts.changes()
     async def send_test_notification(self, name: str) -> messages.NotificationTestSent:
         """Create a rule's job with a test notification. `wait` for it to learn the outcome."""
         path = f"{_RULES}/{segment(name)}/test"

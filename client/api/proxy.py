@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple
 
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
-from timeball.client.api.create_middleware import LOGGED, through_log
+from timeball.client.api.facts import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
 from timeball.client.transport.scopes import current_loop

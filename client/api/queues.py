@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.definitions.times import caller_level
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
@@ -74,6 +75,7 @@ def subject_of(result: messages.DeclarationResult) -> str:
 class QueueCalls(BaseClient):
     """The queue methods of `Client`. Every change sets absolute values, so it is safe to retry."""
 
+    @facts.reads()
     async def queue(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.QueueDetails:
@@ -81,6 +83,7 @@ class QueueCalls(BaseClient):
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/queues/{segment(name)}", messages.QueueDetails, **fresh)
 
+    @facts.reads()
     async def queue_slots(
         self, name: str, *, version: str | None = None, worker: str | None = None
     ) -> messages.QueueSlots:
@@ -95,6 +98,7 @@ class QueueCalls(BaseClient):
         path = f"/v1/queues/{segment(name)}/slots"
         return await self._get(path, messages.QueueSlots, version=version, worker=worker)
 
+    @facts.reads()
     async def queues(
         self,
         *,
@@ -108,6 +112,7 @@ class QueueCalls(BaseClient):
             for queue in page.queues:
                 yield queue
 
+    @facts.changes()
     async def put_queue(
         self, name: str, settings: messages.QueueSettings, *, if_version: int | None = None
     ) -> messages.QueueDetails:
@@ -117,6 +122,7 @@ class QueueCalls(BaseClient):
         """
         return await self._configure("PUT", name, "", encode_request(settings), if_version)
 
+    @facts.changes()
     async def update_queue(
         self,
         name: str,
@@ -167,6 +173,7 @@ class QueueCalls(BaseClient):
         )
         return await self._configure("PATCH", name, "", encode_request(update), if_version)
 
+    @facts.changes()
     async def clear_queue_limits(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
@@ -178,6 +185,7 @@ class QueueCalls(BaseClient):
         body = encode_request(messages.QueueUpdate(reset=True))
         return await self._configure("PATCH", name, "", body, if_version)
 
+    @facts.changes()
     async def declare_queues(
         self, declarations: messages.QueueDeclarations
     ) -> list[messages.DeclarationResult]:
@@ -196,6 +204,7 @@ class QueueCalls(BaseClient):
         refused = refusals(replace(declarations, queues=()), detail)
         return await self.declare_queues(replace(declarations, limits=UNSET)) + refused
 
+    @facts.changes()
     async def pause_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
@@ -205,6 +214,7 @@ class QueueCalls(BaseClient):
         """
         return await self._configure("POST", name, "/pause", None, if_version)
 
+    @facts.changes()
     async def drain_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
@@ -214,6 +224,7 @@ class QueueCalls(BaseClient):
         """
         return await self._configure("POST", name, "/drain", None, if_version)
 
+    @facts.changes()
     async def resume_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:

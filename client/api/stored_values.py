@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import errors, messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, read_call
 from timeball.client.api.connection import is_local
 from timeball.client.definitions.times import Duration, duration_ms
@@ -74,6 +75,7 @@ class StoreCalls(BaseClient):
     _on_store: Callable[[Store], None] | None = None
     """A worker learns here that it uses a store."""
 
+    @facts.reads()
     async def load(self, value: Any) -> Any:
         """Return the value that a reference stands for. Any other value is returned as it is.
 
@@ -126,6 +128,7 @@ class StoreCalls(BaseClient):
         except errors.StoredValueLost as error:
             raise errors.InvalidRequest(error.detail) from None
 
+    @facts.changes()
     async def clean_store(self, *, adopt: str | None = None) -> StoreCleaned:
         """Delete the stored values that nothing needs any more, as workers do regularly.
 
@@ -147,6 +150,7 @@ class StoreCalls(BaseClient):
         await sweep.begin_pass(1)  # it shows whether the bucket keeps versions
         return await self._sweep(sweep)
 
+    @facts.changes()
     async def reset_stores(self) -> messages.StoreUses:
         """Let workers use another object store than the one that the cluster has recorded.
 

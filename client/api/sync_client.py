@@ -23,6 +23,7 @@ from random import Random
 from types import MethodType, TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
 
+from timeball.client.api import facts
 from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
@@ -35,12 +36,6 @@ from timeball.client.transport.scopes import loop_and_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_WAITS = frozenset({
-    "wait", "wait_for_workflow", "wait_for_bulk", "wait_for_reply", "stream", "events", "claim",
-    "cancellations",
-})  # fmt: skip
-"""The methods that wait for something other than a response."""
 
 WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
 """In a worker and its handlers, the worker's `loop_and_thread`."""
@@ -153,8 +148,8 @@ class SyncClient:
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
         bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
-        is_wait = method.__name__ in _WAITS
-        will_wait = is_wait and _will_wait({**(method.__kwdefaults__ or {}), **kwargs})
+        is_wait = facts.of(method.__name__).waits
+        will_wait = is_wait and facts.will_wait(method.__name__, kwargs)
         if inspect.isasyncgenfunction(method):
             check = self._check_may_wait if will_wait else lambda: None
             return _stepped(bound(*args, **kwargs), is_wait, check)
@@ -322,11 +317,6 @@ class SyncClient:
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)
     take_snapshot = blocking(Client.take_snapshot)
-
-
-def _will_wait(keywords: Mapping[str, Any]) -> bool:
-    wait_ms = keywords.get("wait_ms")
-    return bool(keywords.get("follow", True) and (wait_ms is None or wait_ms))
 
 
 def _stepped(

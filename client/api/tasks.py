@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
@@ -19,6 +20,7 @@ _DEFINITIONS_PER_REQUEST = 50
 class TaskCalls(BaseClient):
     """The methods of `Client` for the tasks that workers have declared."""
 
+    @facts.reads()
     async def tasks(
         self,
         *,
@@ -34,6 +36,7 @@ class TaskCalls(BaseClient):
             for each in page.tasks:
                 yield each
 
+    @facts.changes()
     async def enqueue_task(
         self, /, task: str, args: Any = None, *, request_id: str | None = None, **options: Any
     ) -> messages.JobCreated:
@@ -49,6 +52,7 @@ class TaskCalls(BaseClient):
         path = f"/v1/tasks/{segment(task)}/jobs"
         return await self._create(path, messages.JobCreated, body, request_id)
 
+    @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
         tasks = declarations.tasks

@@ -9,8 +9,8 @@ from typing import Any, Unpack
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import job_segment, segment
-from timeball.client.api.create_middleware import replayable
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.compatibility import older_servers
@@ -43,6 +43,7 @@ class TimetableCalls(JobCalls):
     the first result.
     """
 
+    @facts.changes()
     async def update_job(
         self,
         job_id: str,
@@ -92,6 +93,7 @@ class TimetableCalls(JobCalls):
         return await self._change("PATCH", job_segment(job_id), update, if_version)
 
     @shows_keywords(JobKeywords)
+    @facts.changes()
     async def put_job(
         self,
         name: str,
@@ -135,6 +137,7 @@ class TimetableCalls(JobCalls):
         put = messages.JobPut(schedule=schedule, payload=payload, **fields)
         return await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
 
+    @facts.reads()
     async def job_by_name(
         self,
         name: str,
@@ -147,6 +150,7 @@ class TimetableCalls(JobCalls):
         fresh = self._freshness(consistency, min_index)
         return await self._get_job(f"/v1/jobs/by-name/{segment(name)}", show_sensitive, **fresh)
 
+    @facts.changes()
     async def pause_job(self, job_id: str, *, reason: str = "") -> messages.JobChanged:
         """Stop creating occurrences of a recurring job until it is resumed.
 
@@ -158,6 +162,7 @@ class TimetableCalls(JobCalls):
             "POST", f"{job_segment(job_id)}/pause", messages.PauseRequest(reason)
         )
 
+    @facts.changes()
     async def resume_job(
         self, job_id: str, *, missed: messages.MissedInPause = "skip"
     ) -> messages.JobChanged:
@@ -169,7 +174,7 @@ class TimetableCalls(JobCalls):
         request = messages.ResumeRequest(missed)
         return await self._change("POST", f"{job_segment(job_id)}/resume", request)
 
-    @replayable
+    @facts.changes()
     async def trigger_job(
         self, job_id: str, *, request_id: str | None = None
     ) -> messages.JobTriggered:
@@ -182,6 +187,7 @@ class TimetableCalls(JobCalls):
         path = f"/v1/jobs/{job_segment(job_id)}/trigger"
         return await self._create(path, messages.JobTriggered, None, request_id)
 
+    @facts.changes()
     async def backfill_job(
         self, job_id: str, *, start: Time, until: Time
     ) -> messages.JobBackfilled:
@@ -197,6 +203,7 @@ class TimetableCalls(JobCalls):
         path = f"/v1/jobs/{job_segment(job_id)}/backfill"
         return await self._call(HttpCall("POST", path, messages.JobBackfilled, body))
 
+    @facts.reads()
     async def explain_job(
         self,
         job_id: str,
@@ -218,6 +225,7 @@ class TimetableCalls(JobCalls):
             path, messages.JobExplained, limit=limit, fires=fires, before=before, **fresh
         )
 
+    @facts.reads()
     async def preview_schedule(
         self, schedule: Schedule, *, after: Time | None = None, count: int = 5
     ) -> messages.SchedulePreviewed:
@@ -233,6 +241,7 @@ class TimetableCalls(JobCalls):
             HttpCall("POST", path, messages.SchedulePreviewed, body, writes=False)
         )
 
+    @facts.reads()
     async def schedules(
         self,
         *,
@@ -258,6 +267,7 @@ class TimetableCalls(JobCalls):
             for schedule in page.schedules:
                 yield schedule
 
+    @facts.reads()
     async def check_schedules(
         self,
         jobs: Sequence[messages.NamedJob],
@@ -276,6 +286,7 @@ class TimetableCalls(JobCalls):
         call = HttpCall("POST", path, messages.ScheduleChecked, body, writes=False)
         return (await self._call(call, timeout_ms)).results
 
+    @facts.changes()
     async def apply_schedules(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
         """Put up to 1,000 named jobs and prune others, as `timeball schedule apply` does.
 
@@ -293,6 +304,7 @@ class TimetableCalls(JobCalls):
             request, self.check_schedules, self.put_job, self.schedules, self.cancel, in_flight
         )
 
+    @facts.changes()
     async def declare_schedules(
         self, declaration: messages.ScheduleDeclaration
     ) -> list[messages.DeclarationResult]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
@@ -13,20 +14,24 @@ class VersionCalls(BaseClient):
     The `warnings` of a response say if no current worker has the version.
     """
 
+    @facts.reads()
     async def versions(self) -> list[messages.VersionView]:
         """Return the versions that have workers or unfinished pinned runs, sorted by name."""
         return (await self._get("/v1/versions", messages.VersionList)).versions
 
+    @facts.changes()
     async def drain_version(self, version: str) -> messages.VersionState:
         """Give a version's workers only the runs that are pinned to it, until `resume_version`."""
         path = f"/v1/versions/{segment(version)}/drain"
         return await self._call(HttpCall("POST", path, messages.VersionState))
 
+    @facts.changes()
     async def resume_version(self, version: str) -> messages.VersionState:
         """Give the workers of a draining version any job again, as a rollback needs."""
         path = f"/v1/versions/{segment(version)}/resume"
         return await self._call(HttpCall("POST", path, messages.VersionState))
 
+    @facts.changes()
     async def move_runs(
         self, *, to: str, version: str | None = None, execution_id: str | None = None
     ) -> messages.RunsMoved:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, read_call, segment
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import Consistency
@@ -21,6 +22,7 @@ class WorkerCalls(BaseClient):
     `Overloaded` if too many workers have instructions.
     """
 
+    @facts.reads()
     async def workers(
         self, *, queue: str | None = None, name: str | None = None, page_size: int = 100
     ) -> AsyncIterator[messages.WorkerView]:
@@ -36,6 +38,7 @@ class WorkerCalls(BaseClient):
             for worker in page.workers:
                 yield worker
 
+    @facts.reads()
     async def worker_executions(
         self,
         name: str,
@@ -50,6 +53,7 @@ class WorkerCalls(BaseClient):
             for execution in page.executions:
                 yield execution
 
+    @facts.changes(logged=False)
     async def describe_worker(
         self,
         name: str,
@@ -68,6 +72,7 @@ class WorkerCalls(BaseClient):
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
 
+    @facts.reads(waits=True)
     async def cancellations(
         self, name: str, *, after: int = 0, wait_ms: Duration = 0
     ) -> messages.Cancellations:
@@ -79,6 +84,7 @@ class WorkerCalls(BaseClient):
         call = read_call(path, messages.Cancellations, {"after": after, "wait_ms": wait_ms})
         return await self._call(call._replace(wait_ms=wait_ms))
 
+    @facts.changes()
     async def remove_worker(
         self, name: str, *, timeout_ms: Duration | None = None
     ) -> messages.WorkerRemoved:
@@ -88,6 +94,7 @@ class WorkerCalls(BaseClient):
         )
         return await self._call(call, timeout_ms)
 
+    @facts.reads()
     async def worker(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.WorkerDetails:
@@ -95,6 +102,7 @@ class WorkerCalls(BaseClient):
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/workers/{segment(name)}", messages.WorkerDetails, **fresh)
 
+    @facts.changes()
     async def quiet_worker(self, name: str) -> messages.WorkerDetails:
         """Make a worker stop claiming and finish its work. It stays up and can be resumed.
 
@@ -102,6 +110,7 @@ class WorkerCalls(BaseClient):
         """
         return await self._instruct(name, "quiet")
 
+    @facts.changes()
     async def terminate_worker(self, name: str) -> messages.WorkerDetails:
         """Make a worker stop claiming, finish its work and exit, as on SIGTERM.
 
@@ -109,6 +118,7 @@ class WorkerCalls(BaseClient):
         """
         return await self._instruct(name, "terminate")
 
+    @facts.changes()
     async def resume_worker(self, name: str) -> messages.WorkerDetails:
         """Clear a worker's instruction. This does not restart a worker that has exited."""
         return await self._instruct(name, "resume")

@@ -9,8 +9,8 @@ from itertools import islice
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api import facts
 from timeball.client.api.base import log_warnings, paginate, segment
-from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.definitions.headers import has_context
 from timeball.client.definitions.times import Duration
@@ -23,7 +23,7 @@ from timeball.client.transport.flow import HttpCall, encode_request
 class WorkflowCalls(ExecutionCalls):
     """The workflow methods of `Client`."""
 
-    @replayable
+    @facts.changes(shown_as="enqueue")
     async def create_workflow(
         self,
         steps: Mapping[str, NewStep],
@@ -63,6 +63,7 @@ class WorkflowCalls(ExecutionCalls):
             )
         return await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
 
+    @facts.reads(of_handle=True)
     async def workflow(
         self,
         workflow_id: str,
@@ -113,6 +114,7 @@ class WorkflowCalls(ExecutionCalls):
                 break
         return msgspec.structs.replace(view, steps=steps)
 
+    @facts.reads()
     async def workflows(
         self,
         *,
@@ -139,6 +141,7 @@ class WorkflowCalls(ExecutionCalls):
             for workflow in page.workflows:
                 yield workflow
 
+    @facts.reads(waits=True, of_handle=True)
     async def wait_for_workflow(
         self, workflow_id: str, *, wait_ms: Duration = 30_000
     ) -> messages.WorkflowSummary:
@@ -154,6 +157,7 @@ class WorkflowCalls(ExecutionCalls):
             wait_ms,
         )
 
+    @facts.changes(of_handle=True)
     async def cancel_workflow(
         self, workflow_id: str, *, force: bool = False
     ) -> messages.WorkflowChanged:
@@ -165,6 +169,7 @@ class WorkflowCalls(ExecutionCalls):
         path = f"{_path(workflow_id)}/cancel"
         return await self._call(HttpCall("POST", path, messages.WorkflowChanged, body))
 
+    @facts.changes()
     async def retry_workflow(self, workflow_id: str) -> messages.WorkflowChanged:
         """Run the failed steps of an ended workflow again, and the steps that follow them.
 
@@ -175,6 +180,7 @@ class WorkflowCalls(ExecutionCalls):
         log_warnings(changed.warnings)
         return changed
 
+    @facts.reads()
     async def parent_results(
         self, execution_id: str, *, page_size: int = MAX_BATCH
     ) -> AsyncIterator[messages.ParentResult]:

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, get_origin, get_type_hints
 
 import msgspec
 
-from timeball.client.api.create_middleware import REPLAYABLE, Send
+from timeball.client.api import facts
+from timeball.client.api.facts import Send
 from timeball.client.definitions.named_limits import name_and_key
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
@@ -36,12 +37,6 @@ _MAX_RESULT_BYTES = 512 * 1024
 _ITEMS_PER_VALUE = 200
 _EXACT, _OTHER = "$exact", "$result"
 """The keys that a stored result has for its exact hash, and for itself if it is no struct."""
-_CALLED = {
-    **dict.fromkeys(("create", "create_many", "create_workflow"), "enqueue"),
-    "_cancel_by_handle": "cancel",
-}
-SENDS = ("send_message", "send_request", "send_or_start")
-"""The methods whose third argument is the value of a message."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 
 
@@ -96,7 +91,7 @@ class Enqueues:
             return await send(args, kwargs)
         if (context := calling_execution()).suspending and not UNCHECKED.get():
             context.warn(
-                f"the task has called {_CALLED.get(method, method)} while it was suspending, as in "
+                f"the task has called {_shown(method)} while it was suspending, as in "
                 "a `finally` block, which happens at each suspension. Make the call in a "
                 "checkpoint, or inside `with run.unchecked():` if that is intended"
             )
@@ -112,7 +107,7 @@ class Enqueues:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
             request = _encode(method, args, kwargs)
             if (result := self._take(method, request)) is None:
-                if method in SENDS and kwargs.get("message_id") is None:
+                if facts.of(method).takes == "message" and kwargs.get("message_id") is None:
                     self._warn_if_repeated()
                 self._add(method, request, result := await send_new(args, kwargs))
             return result
@@ -167,7 +162,7 @@ class Enqueues:
             stored = results[0]
             if not UNCHECKED.get():
                 calling_execution().warn(
-                    f"a replay has called {_CALLED.get(method, method)} with another date, time, "
+                    f"a replay has called {_shown(method)} with another date, time, "
                     "float or option than an earlier run. The earlier call stands, and this one "
                     "was not made. Get such values from a checkpoint, or make the call in a "
                     "checkpoint that has them in its name. If the difference does not matter, "
@@ -198,9 +193,13 @@ class Enqueues:
             )
 
 
+def _shown(method: str) -> str:
+    return facts.of(method).shown_as or method
+
+
 @functools.cache
 def _result_type(method: str) -> Any:
-    function = inspect.unwrap(REPLAYABLE[method])
+    function = inspect.unwrap(facts.METHODS[method])
     holder = SimpleNamespace(__annotations__={"it": function.__annotations__["return"]})
     return get_type_hints(holder, function.__globals__)["it"]
 
@@ -235,13 +234,15 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
             listed = [[each.get("queue"), each.get("payload"), _options(each)] for each in jobs]
             request = [listed, _options(kwargs)]
         else:
-            if method in SENDS:
+            if facts.of(method).takes == "message":
                 args, kwargs = with_encoded_message(args, kwargs)
             if method == "send_or_start":  # the key names the recipient, whatever would start it
                 job = _fields_of(args[0] if args else kwargs.get("job"))
                 args = [job.get("queue"), job.get("idempotency_key"), *args[1:]]
                 kwargs = {k: v for k, v in kwargs.items() if k not in ("job", "aliases")}
-            if method.endswith("_limit") and (limit := args[0] if args else kwargs.get("limit")):
+            if facts.of(method).takes == "limit" and (
+                limit := args[0] if args else kwargs.get("limit")
+            ):
                 args = [*name_and_key(limit, kwargs.get("key", msgspec.UNSET)), *args[1:]]
                 kwargs = {k: v for k, v in kwargs.items() if k not in ("limit", "key")}
             given = {
@@ -255,7 +256,7 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
 def with_encoded_message(
     args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Return the arguments of one of `SENDS` with the value as it travels. Raises like it."""
+    """Return the arguments of a send with the message as it travels. Raises like the send."""
     others = {name: each for name, each in kwargs.items() if name not in ("value", "value_type")}
     value = args[2] if len(args) > 2 else kwargs.get("value")
     encoded = encode_request(encode_message(value, kwargs.get("value_type")))

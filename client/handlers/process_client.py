@@ -10,8 +10,9 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from timeball.client.api import facts
 from timeball.client.api.proxy import ProxyTarget, Request
-from timeball.client.handlers.enqueue_log import SENDS, with_encoded_message
+from timeball.client.handlers.enqueue_log import with_encoded_message
 from timeball.client.runtime.running import result_of
 
 
@@ -42,7 +43,7 @@ class ChildCalls:
         """Return what the call returned in the worker, or raise what it raised."""
         if os.getpid() != self._pid:
             raise RuntimeError("context.sync_client does not work after a fork: use SyncClient()")
-        if request.target in SENDS:  # its value may be one that only a codec can carry
+        if facts.of(str(request.target)).takes == "message":  # it may need a codec
             args, kwargs = with_encoded_message(request.args, request.kwargs)
             request = request._replace(args=args, kwargs=kwargs)
         call = ClientCall(next(self._numbers), pickle.dumps(request))

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from timeball.client.api import facts
 from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
@@ -43,10 +44,6 @@ from timeball.client.transport.flow import Send, Steps
 
 T = TypeVar("T")
 
-_CHANGES: tuple[str, ...] = ("send_message", "send_request", "cancel", "cancel_workflow")
-_CHANGES += ("pause_execution", "resume_execution")
-_READS = ("wait", "wait_for_reply", "execution", "job", "wait_for_workflow", "workflow", *_CHANGES)
-"""What a handle calls. Each takes an id first."""
 _CHANGE_WAIT_MS = 10_000
 """How long a message, a pause or a cancel waits for the relay to create its job."""
 _THREAD_WAIT_MS = 1_000
@@ -80,7 +77,7 @@ class Writer(Forwarder):
     `key` is for a caller that writes one job, and needs to know the row's key beforehand.
     """
 
-    forwarded: Sequence[str] = _READS
+    forwarded: Sequence[str] = tuple(name for name, each in facts.FACTS.items() if each.of_handle)
 
     def __init__(
         self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
@@ -226,7 +223,7 @@ class _Limit:
 
     def __init__(self, method: str, options: Mapping[str, Any]) -> None:
         self._options = options
-        default_ms = _CHANGE_WAIT_MS if method in _CHANGES else 0
+        default_ms = _CHANGE_WAIT_MS if facts.of(method).changes else 0
         self._wait_ms = duration_ms(options.get("wait_ms", default_ms), "wait_ms")
         self._began_s = time.monotonic()
 

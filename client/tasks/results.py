@@ -20,9 +20,9 @@ from typing import (
 
 from msgspec.structs import astuple
 
+from timeball.client.api import facts
 from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
-from timeball.client.api.create_middleware import replayable
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.times import Duration, duration_ms
@@ -207,7 +207,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     async def _cancel(self, force: bool) -> bool:
         return await self._cancel_by_handle(self.id, force)
 
-    @replayable
+    @facts.changes(shown_as="cancel")
     async def _cancel_by_handle(self, _job_id: str, force: bool) -> bool:
         """A replay recognises this call by its arguments, and must get the same answer."""
         # The cluster responds "cancelled" to every cancel of a job, not only to the first.

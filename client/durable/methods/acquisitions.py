@@ -23,7 +23,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from timeball.client.api.create_middleware import LOGGED
+from timeball.client.api.facts import LOGGED
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.durable.record.calls import DurableCall, Fields
 from timeball.client.durable.record.decision import Decision

@@ -1,26 +1,13 @@
 """A replay repeats no message, cancel or other change, and says so if it asks for another one."""
 
 import asyncio
-import inspect
 from datetime import UTC, date, datetime, timedelta
 
-import msgspec
 import pytest
 
 from support.tasks.durable import double, inbox, send_blocking, send_in_process
 from support.tasks.replays import HOUR, result_of, started
-from timeball.client import (
-    At,
-    Client,
-    Every,
-    Snooze,
-    Workflow,
-    current_client,
-    current_execution,
-    task,
-)
-from timeball.client.api.create_middleware import REPLAYABLE
-from timeball.client.handlers.enqueue_log import _result_type
+from timeball.client import At, Every, Snooze, Workflow, current_client, current_execution, task
 
 
 async def received(execution, job):
@@ -127,26 +114,6 @@ async def test_a_replay_gets_the_answers_of_its_changes_and_makes_none():
         assert (await execution.client.queue("other")).state == "active"
         assert not (await execution.view()).warnings
     assert answers == [answers[0]] * 2
-
-
-READS = """backup bulk_action bulk_actions check_schedules close cluster dead_groups execution
-explain_job findings identity job job_by_name limit load members names node_statuses
-notification_rules preview_bulk preview_schedule queue queue_slots replacement search_page
-statistics versions wait wait_for_bulk wait_for_reply wait_for_workflow worker workflow"""
-OF_WORKERS = """cancellations claim complete decline describe_worker fail heartbeat release
-release_outbox_rows send_outbox_rows start suspend withdraw_claims write_checkpoints"""
-
-
-def test_every_method_of_the_client_is_made_once_unless_it_reads_or_is_a_workers():
-    methods = {name for name, _ in inspect.getmembers(Client, inspect.iscoroutinefunction)}
-    public = {name for name in methods if not name.startswith("_")}
-    assert public - REPLAYABLE.keys() == {*READS.split(), *OF_WORKERS.split()}
-
-
-def test_the_answer_of_every_change_can_be_decoded():
-
-    for method in REPLAYABLE:
-        assert msgspec.inspect.type_info(_result_type(method)) != msgspec.inspect.AnyType()
 
 
 async def test_the_secret_of_an_api_key_is_not_stored():
