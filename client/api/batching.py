@@ -27,6 +27,8 @@ from timeball.client import errors
 from timeball.client.api.base import BaseClient
 from timeball.client.messages import JobCreated, JobsCreated
 from timeball.client.transport.flow import HttpCall, Repeat, encode, pausing
+from timeball.client.transport.http1 import ClientClosed, closed_error
+from timeball.client.transport.injected import raise_if_injected
 
 MAX_IN_FLIGHT = 4
 """With fewer, a few callers that each wait for their result would take turns, and be slower."""
@@ -84,8 +86,8 @@ class _Batch(Generic[E]):
         self._maybe_applied = self._request is not None
         try:
             await self._send_together(client)
-        except RuntimeError as error:  # the client is closed
-            self.outcomes = {place: RuntimeError(*error.args) for place in self.jobs.copy()}
+        except ClientClosed:
+            self.outcomes = {place: closed_error() for place in self.jobs.copy()}
         self.is_settled = True
 
     def outcome(self, place: int) -> JobCreated | Exception | None:
@@ -102,8 +104,9 @@ class _Batch(Generic[E]):
             try:
                 self._settle(await self._results(client, request.call), request.places)
             except errors.TimeballError as error:
+                raise_if_injected(error)
                 if not _is_rejection(error):
-                    self.outcomes = {place: _single_error(error) for place in request.places}
+                    self._fail(error, request.places)
                 elif self._maybe_applied:  # by a node with other settings, or of another release
                     await self._supersede(client, request, error)
                 elif self._leave_out_named(error, request.places):
@@ -140,6 +143,11 @@ class _Batch(Generic[E]):
             elif result.problem.status != 429:
                 self.outcomes[place] = _single_error(errors.from_problem(result.problem))
 
+    def _fail(self, error: errors.TimeballError, places: list[int]) -> None:
+        if self._maybe_applied and not isinstance(error, errors.OutcomeUnknown):
+            error = errors.OutcomeUnknown(_REFUSED + error.detail)
+        self.outcomes = {place: _single_error(error) for place in places}
+
     def _leave_out_named(self, error: errors.TimeballError, places: list[int]) -> bool:
         """Take out the jobs that a rejection names. Return whether it names any."""
         named = {int(found[1]) for one in error.errors if (found := _PLACE.match(one.field))}
@@ -159,9 +167,10 @@ class _Batch(Generic[E]):
             call = _single_call(bytes(job), lost.request_id)
             try:
                 self.outcomes[place] = await client._call(call, self.left_ms(client))
-            except errors.KeyReused:
-                continue  # perhaps the request id, by the lost request
             except errors.TimeballError as error:
+                raise_if_injected(error)
+                if isinstance(error, errors.KeyReused):
+                    continue  # perhaps the request id, by the lost request
                 unknown = errors.OutcomeUnknown(_REFUSED + error.detail)
                 self.outcomes[place] = error if isinstance(error, _FINAL_ERRORS) else unknown
             else:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from timeball.client.errors import TimeballError
 from timeball.client.runtime import running
 from timeball.client.transport.async_connection import Connection
 from timeball.client.transport.async_pool import AsyncPool
@@ -22,6 +23,7 @@ from timeball.client.transport.http1 import (
     interrupted,
     unreachable,
 )
+from timeball.client.transport.injected import mark_injected
 from timeball.client.transport.scopes import PerLoop, PerProcess
 from timeball.client.transport.sse import SILENCE_MS
 from timeball.client.transport.sync_pool import SyncConnection, SyncPool
@@ -200,7 +202,11 @@ class SyncTransport(HttpTransport):
 
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to one node, once; redirects are never followed."""
-        return await self._exchange(self._pools.get(), send)
+        try:
+            return await self._exchange(self._pools.get(), send)
+        except TimeballError as error:  # only a flow raises those of the request
+            mark_injected(error)
+            raise
 
     async def close(self) -> None:
         """Close this process's idle connections, and refuse further requests."""
@@ -208,7 +214,11 @@ class SyncTransport(HttpTransport):
         self._pools.get().close()
 
     async def _sleep(self, seconds: float) -> None:
-        running.sleep(seconds, self._pause)
+        try:
+            running.sleep(seconds, self._pause)
+        except TimeballError as error:
+            mark_injected(error)
+            raise
 
 
 class OpenedStream:

@@ -14,6 +14,7 @@ from yarl import URL
 
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
+from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.tls import TrustStore
 
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
@@ -214,6 +215,7 @@ def _epoch_s(date: bytes) -> int | None:
 
 def unreachable(error: OSError, trust: TrustStore) -> NoReply:
     """Describe a failure to connect: nothing was sent."""
+    raise_if_injected(error)
     if isinstance(error, TimeoutError):
         cause = "connecting timed out"
     elif isinstance(error, ConnectionRefusedError):
@@ -229,14 +231,19 @@ def unreachable(error: OSError, trust: TrustStore) -> NoReply:
 
 def interrupted(error: OSError, timeout_ms: int) -> NoReply:
     """Describe a failure after the request may have been sent."""
+    raise_if_injected(error)
     if isinstance(error, TimeoutError):
         return NoReply(FailureKind.TIMED_OUT, f"{timeout_ms} ms passed")
     return NoReply(FailureKind.BROKEN, error.strerror or str(error) or "the connection was lost")
 
 
-def closed_error() -> RuntimeError:
+class ClientClosed(RuntimeError):
+    """A call has used a client after its `close`."""
+
+
+def closed_error() -> ClientClosed:
     """Make the error for a call on a closed client."""
-    return RuntimeError(
+    return ClientClosed(
         "the client is closed: let its calls and workers finish before close() or the end of "
         "its `with` block, or create a new client"
     )

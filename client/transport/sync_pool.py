@@ -21,8 +21,11 @@ from timeball.client.transport.http1 import (
     Endpoints,
     Response,
 )
+from timeball.client.transport.injected import mark_injected
 
 READ_BYTES = 64 * 1024
+_TIMER_SLACK_S = 0.02
+"""A socket may time out this much early, because of the resolution of clocks."""
 
 
 class SyncConnection:
@@ -33,7 +36,7 @@ class SyncConnection:
     def __init__(self, sock: socket.socket, address: str, now_ms: Callable[[], int]) -> None:
         self.sock = sock
         self.address = address
-        self.idle_since_s = 0.0
+        self.idle_since_s = self._expires_s = 0.0
         self._now_ms = now_ms
         self._unsent = b""
         self._is_refused = self._streaming = False
@@ -45,6 +48,15 @@ class SyncConnection:
 
     async def wait(self, until_s: float) -> None:
         """Wait for more of the response. Raises OSError."""
+        try:
+            self._send(until_s)
+            data = self._receive(until_s)
+        except OSError as error:
+            _check_source(error, self._expires_s)
+            raise
+        self._response.feed(data)
+
+    def _send(self, until_s: float) -> None:
         if data := self._unsent:
             self._unsent = b""
             try:
@@ -53,13 +65,14 @@ class SyncConnection:
                 # A proxy may respond (413, say) and close before it has read the whole request.
                 # Reading then gives that response, or the error.
                 self._is_refused = True
-        self._response.feed(self._receive(until_s))
 
     def _receive(self, until_s: float) -> bytes:
         if (watch := WATCH.get()) is not None:
             while (slice_end_s := self._now_ms() / 1_000 + SLICE_S) < until_s:
-                with contextlib.suppress(TimeoutError):
+                try:
                     return self._timed(slice_end_s).recv(READ_BYTES)
+                except TimeoutError as error:
+                    _check_source(error, self._expires_s)
                 watch.check()
         return self._timed(until_s).recv(READ_BYTES)
 
@@ -94,7 +107,9 @@ class SyncConnection:
 
     def _timed(self, until_s: float) -> socket.socket:
         """Limit the socket's next operation to the time that is left."""
-        if (left_s := until_s - self._now_ms() / 1_000) <= 0:
+        left_s = until_s - self._now_ms() / 1_000
+        self._expires_s = time.monotonic() + left_s
+        if left_s <= 0:
             raise TimeoutError
         self.sock.settimeout(left_s)
         return self.sock
@@ -151,10 +166,12 @@ class SyncPool:
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
         ordered = self._endpoints.in_order(url, found)
         for info in ordered:
+            expires_s = time.monotonic() + limit_s
             try:
                 sock = _open_socket(info, endpoint.host, tls, limit_s)
                 return SyncConnection(sock, info[4][0], self._now_ms)
             except OSError as error:
+                _check_source(error, expires_s)
                 self._endpoints.avoid(url, info[4][0])
                 if info is ordered[-1] or isinstance(error, ssl.SSLError):
                     raise
@@ -178,6 +195,17 @@ class SyncPool:
             self._idle = [one for one in self._idle if one not in closing]
         for _, connection in closing:
             connection.close()
+
+
+def _check_source(error: OSError, expires_s: float) -> None:
+    """Mark and raise an error that is not the socket's, such as an alarm handler's TimeoutError.
+
+    A socket's own errors have an `errno`, except for its timeout at `expires_s`.
+    """
+    is_own = error.errno is not None or isinstance(error, ConnectionError | ssl.SSLError)
+    if not is_own and time.monotonic() < expires_s - _TIMER_SLACK_S:
+        mark_injected(error)
+        raise error
 
 
 def _open_socket(

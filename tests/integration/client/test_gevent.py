@@ -26,6 +26,15 @@ WEB_SERVER = """\
 import gevent, tasks
 requests = [gevent.spawn(lambda n=n: tasks.double.enqueue(n).result()) for n in range(20)]
 assert [request.get() for request in requests] == list(range(0, 40, 2))
+
+def enqueue(n):
+    with gevent.Timeout(0.002 * n if n < 10 else None, RuntimeError(n)):
+        return tasks.double.enqueue(n)
+
+gevent.get_hub().exception_stream = None
+gevent.joinall(requests := [gevent.spawn(enqueue, n) for n in range(20)])
+assert all(each.successful() or each.exception.args == (n,) for n, each in enumerate(requests))
+assert [each.get().result() for each in requests[10:]] == list(range(20, 40, 2))
 """
 
 

@@ -41,6 +41,22 @@ RULES = (
         ["test_another_thread_repeats_the_request_of_one_that_is_interrupted"],
     ),
     Mutant(
+        "injected-error-settles-batch",
+        "An error that a signal handler raises is not taken for the response to a shared request.",
+        f"{BATCH}._send_together",
+        "raise_if_injected(error)",
+        "pass",
+        ["test_only_the_main_thread_raises_the_error_of_a_signal_handler"],
+    ),
+    Mutant(
+        "interrupted-batch-counts-as-unsent",
+        "After an interrupted request, no caller is told that its job was not created.",
+        f"{BATCH}._fail",
+        "self._maybe_applied",
+        "False",
+        ["test_the_outcome_is_unknown_if_an_interrupted_request_cannot_be_repeated"],
+    ),
+    Mutant(
         "blocking-wait-in-worker-loop",
         "No client may block a worker's event loop with a wait.",
         "client/api/sync_client.py::SyncClient._check_may_wait",

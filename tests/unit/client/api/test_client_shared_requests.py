@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from timeball.client import (
     OutcomeUnknown,
     Overloaded,
     Retry,
+    SoftTimeout,
     SyncClient,
     Unavailable,
 )
@@ -354,10 +356,10 @@ def busy_threads(kit, monkeypatch):
             threads.submit(client.create, payload="first")
         until(lambda: len(peer.seen) == SENT_ALONE)
 
-        def join(count):
+        def join(count, earlier=0):
             calls = [threads.submit(client.create, payload=number) for number in range(count)]
             batcher = client.stepped._batchers.get()
-            until(lambda: batcher._open is not None and batcher._open.joined == count)
+            until(lambda: batcher._open is not None and batcher._open.joined == earlier + count)
             return calls
 
         try:
@@ -396,6 +398,72 @@ def test_another_thread_repeats_the_request_of_one_that_is_interrupted(busy_thre
     assert sum(call.exception() is None for call in calls) == 2
     first, repeated = peer.to(BATCH)
     assert repeated.body == first.body
+
+
+@pytest.fixture
+def interrupt_sender(busy_threads):
+    """Let a signal handler raise while the main thread sends for eight others. Return theirs."""
+    client, peer, join, go = busy_threads
+    batcher, previous = client.stepped._batchers.get(), signal.getsignal(signal.SIGUSR1)
+
+    def is_led():
+        if (batch := batcher._open) is None:
+            return False
+        if is_free := batch.sending.acquire(blocking=False):
+            batch.sending.release()
+        return not is_free
+
+    def follow():
+        until(is_led)
+        calls = join(8, earlier=1)
+        go.set()
+        return calls
+
+    async def send_signal(_):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        await asyncio.sleep(1)
+
+    def interrupt(error, *later_responses):
+        def handler(*_):
+            raise error
+
+        signal.signal(signal.SIGUSR1, handler)
+        peer.then(BATCH, send_signal, *later_responses)
+        with ThreadPoolExecutor(1) as thread:
+            followers = thread.submit(follow)
+            with pytest.raises(type(error)) as raised:
+                client.create(payload="main")
+        outcomes = [call.exception() or call.result().job_id for call in followers.result()]
+        assert raised.value is error, outcomes
+        return outcomes
+
+    yield interrupt
+    signal.signal(signal.SIGUSR1, previous)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [RuntimeError, TimeoutError, InterruptedError, InvalidRequest, SoftTimeout, KeyboardInterrupt],
+)
+def test_only_the_main_thread_raises_the_error_of_a_signal_handler(
+    busy_threads, interrupt_sender, kind
+):
+    _, peer, _, _ = busy_threads
+    assert interrupt_sender(kind("from the handler")) == [str(number) for number in range(8)]
+    first, repeated = peer.to(BATCH)
+    assert repeated.body == first.body
+    assert len(peer.to(ONE)) == SENT_ALONE
+
+
+@pytest.mark.parametrize(("code", "status"), [("no-leader", 503), ("overloaded", 429)])
+def test_the_outcome_is_unknown_if_an_interrupted_request_cannot_be_repeated(
+    kit, interrupt_sender, code, status, monkeypatch
+):
+    limits_ms = [200, 60_000]
+    monkeypatch.setattr(batching._Batch, "left_ms", lambda *_: limits_ms.pop())
+    refusal = kit.Answer(status, kit.problem(code, status, retry_after_ms=1_000))
+    outcomes = interrupt_sender(KeyboardInterrupt(), *[refusal] * 100)
+    assert [type(one) for one in outcomes] == [OutcomeUnknown] * 8
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
