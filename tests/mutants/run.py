@@ -224,9 +224,6 @@ def judge_all(
     with ExitStack() as stack:
         for copy in copies:
             stack.enter_context(copy.collected(node_ids))
-        # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
-        # threads, and raises SystemError when two of them run it at once.
-        modules = [copies[0].mutated(mutant) for mutant in mutants]
         pool = ThreadPoolExecutor(len(copies))
         # An interrupt waits only for the runs in progress.
         stack.callback(pool.shutdown, cancel_futures=True)
@@ -234,6 +231,9 @@ def judge_all(
         if any(run.code != 0 for run in runs):
             output = "\n".join(run.output for run in runs)
             raise RuntimeError(f"the tests must pass before a rule is removed:\n{output}")
+        # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
+        # threads, and raises SystemError when two of them run it at once.
+        modules = [copies[0].mutated(mutant) for mutant in mutants]
         yield from pool.map(judge, mutants, modules)
 
 
