@@ -46,7 +46,7 @@ _ARCHIVED_PER_ENTRY, _PENDING_PER_ENTRY = 2_500, 250
 FIRST_ORDER, _FIRST_PENDING_ORDER = 10_000_000, 900_000_000
 _COST_EXECUTIONS, _COST_ROUNDS = 100_000, 3
 _OPTIONS = Options(task="charge")
-_LIMITS = commands.RetentionSettings(7 * 86_400_000, 2**40, 30)
+_LIMITS = commands.RetentionPolicy(7 * 86_400_000, 2**40, 30)
 
 
 def _payload(order: int) -> dict[str, Any]:

@@ -48,7 +48,7 @@ class Sample:
     async def fill(self, show: Show) -> None:
         """Write the executions. The next rows are built while the child stores the last."""
         await self.link.connect()
-        limits = commands.RetentionSettings(10**12, 10**13, 30)
+        limits = commands.RetentionPolicy(10**12, 10**13, 30)
         pending = self.link.change(commands.Open(str(self._directory), limits))
         for start in range(0, self.size, _PER_WRITE):
             show(f"Archiving {self.size:,} executions", start / self.size)

@@ -20,7 +20,7 @@ the current request, and reacts to the response.
 | 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
 | 0.11.0 | `progress` and `warnings` in a report | omits them | `ReportFallback` |
 | 0.11.0 | `drop` in a suspension | omits it | `ReportFallback` |
-| 0.11.0 | `call_hash` in a checkpoint | omits it | `NewerField` in `durable.batch_writer` |
+| 0.11.0 | `call_hash` in a checkpoint | omits it | `NewerField` in `batch_writer` |
 | 0.11.0 | `drop` in a checkpoint | says so in its error | `needing_durable_tasks` |
 | 0.12.0 | declared queues | reports them as refused | `api.queues` |
 | 0.12.0 | a worker's cancellations | learns of them by heartbeat | `worker.heartbeats` |

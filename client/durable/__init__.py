@@ -1,5 +1,14 @@
 """Durable tasks: stores a handler's calls as checkpoints, suspends it, and replays it.
 
-`run` implements the methods that `handlers.durable_methods` gives an `ExecutionContext`. See
-decision 0043.
+Each layer imports only those below it, which `make layers` checks.
+
+    run         implements the methods that `handlers.durable_methods` gives an `ExecutionContext`
+    methods/    carries out each kind of call; start with `call_runner`
+    replay/     decides when a run waits or suspends, and keeps a replay on the first run's path
+    record/     names, encodes and writes checkpoints and streams
+    observed/   infers what a handler is doing from frames, closures and asyncio's private state
+    errors      the public exceptions
+
+No other layer may read such internals, and `observed/` must not grow. A new replay problem gets an
+explicit form, like `run.timeout`, or a clear error. See decision 0043.
 """

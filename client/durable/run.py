@@ -86,7 +86,7 @@ class DurableRun:
         """Make a call. Return its outcome with `blocking`, and else a coroutine."""
         name = checked_name(name)
         self.refuse_in_checkpoint(f"{method} {name!r}")
-        self._call_runner.limits.raise_if_left_behind(_CALLS[method].kind)
+        self._call_runner.time_limits.raise_if_left_behind(_CALLS[method].kind)
         call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
         call.pinned_to = self._pinned_to
@@ -159,7 +159,7 @@ class DurableRun:
     def timeout(self, name: str, duration: Duration | datetime) -> TimeLimit:
         """Return the context manager of a stored time limit."""
         self.refuse_in_checkpoint(f"timeout {checked_name(name)!r}")
-        return TimeLimit(self._call_runner.limits, checked_name(name), duration)
+        return TimeLimit(self._call_runner.time_limits, checked_name(name), duration)
 
     def _check_form(self, method: str, blocking: bool) -> None:
         loop = current_loop()
@@ -180,7 +180,7 @@ class DurableRun:
         """Return if the task may make an enqueue or another change that is not in its log."""
         if not (self._decision.is_made or self._decision.has_ended):
             await stop_if_unreached(
-                self._context, self._call_runner.limits, self._call_runner.cleanup, blocking
+                self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
             )
 
     def key_of(self, name: str) -> str:
@@ -210,7 +210,7 @@ class DurableRun:
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
-        self._interruptions.queue_withdrawals(self._call_runner.limits.made)
+        self._interruptions.queue_withdrawals(self._call_runner.time_limits.made)
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 
@@ -226,7 +226,7 @@ class DurableRun:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
         if self._call_runner.cleanup.is_due and not self._call_runner.cleanup.has_begun:
             self._call_runner.cleanup.raise_now(current_loop() is None)
-        snooze.delay_ms = self._call_runner.limits.before_snooze(snooze.delay_ms)
+        snooze.delay_ms = self._call_runner.time_limits.before_snooze(snooze.delay_ms)
         self._decision.expect(snooze)
 
     def refuse_in_checkpoint(self, what: str) -> None:

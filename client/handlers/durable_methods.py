@@ -105,7 +105,7 @@ class SyncResult(Protocol[T_co]):
 
 
 class OpenScopes(Protocol):
-    """The scopes of one lease; see `durable.scopes.Scopes`."""
+    """The scopes of one lease; see `durable.replay.scopes.Scopes`."""
 
     @property
     def current(self) -> Scope | None: ...

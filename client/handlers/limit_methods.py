@@ -59,7 +59,7 @@ class SyncAcquired:
 
 
 class RunLimits(Protocol):
-    """The named limits of one lease; see `durable.acquisitions.Acquisitions`."""
+    """The named limits of one lease; see `durable.methods.acquisitions.Acquisitions`."""
 
     def acquire(self, name: str, limits: Sequence[AnyLimit], blocking: bool) -> Any: ...
     def hold(

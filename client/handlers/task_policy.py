@@ -20,7 +20,7 @@ CLEANUP_MS = 30_000
 
 
 class TaskPolicy:
-    """The limits of one task. Raises TypeError or ValueError, which name the task."""
+    """The policy of one task. Raises TypeError or ValueError, which name the task."""
 
     def __init__(
         self, task: str, retry_on: RetryOn | None, soft_timeout_ms: Duration | None

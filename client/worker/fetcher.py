@@ -75,7 +75,20 @@ class OpenClaim:
 
 
 class Fetcher:
-    """Keeps the slots of one queue supplied. `instructed` gets each response's instruction."""
+    """Keeps the slots of one queue supplied. `instructed` gets each response's instruction.
+
+    These hold between callbacks:
+
+    - `_requested` is the sum of the sizes of `claims`. It counts against the capacity, so that
+      there is room for all that they may be granted.
+    - `_max_open` is between 1 and `MAX_OPEN_CLAIMS`, and is 1 for a single slot. It limits only new
+      claims, so more may be open after it has fallen.
+    - `claims` is empty while `_withdrawals` is not, and gets no new claim once `_stopped`.
+
+    Example, with 8 slots and no prefetch: an idle worker has one claim for 8. That soon returns
+    2 jobs, so `_max_open` rises to 2. A claim now asks for at most half of the capacity, and the 6
+    free slots become claims for 4 and 2. An empty response sets `_max_open` back to 1.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Frees the slot and stops the timeouts of a durable run that only waits; see `durable.idleness`.
+"""Frees the slot and stops the timeouts of a durable run that only waits (`replay.idleness`).
 
 The run says so in its writes with `watch`, which pass through here from tasks, threads and
 processes alike. A cluster that is too old for them still counts the lease against its limits.

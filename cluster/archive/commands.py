@@ -59,7 +59,7 @@ class Evicted(msgspec.Struct, frozen=True):
     """Whether dead letters were deleted."""
 
 
-class RetentionSettings(msgspec.Struct, frozen=True):
+class RetentionPolicy(msgspec.Struct, frozen=True):
     """The node's `[archive]` settings."""
 
     keep_ms: int
@@ -76,7 +76,7 @@ class Open(Message, frozen=True):
     """Opens the archive in `directory`, or in memory if that is None."""
 
     directory: str | None
-    limits: RetentionSettings
+    policy: RetentionPolicy
     incarnation: int = 0
     """The id of the node's data directory. It changes when the log may have been cut."""
     last_index: int = 0

@@ -164,13 +164,13 @@ class Feed(StateObserver):
 
     def _read_limits(self, queue: str) -> None:
         configured = self._state.configured.get(queue)
-        limits = (0, 0)
+        retention = (0, 0)
         if configured is not None:
-            limits = (configured.settings.archive_keep_ms, configured.settings.archive_max_bytes)
-        if limits != self._queues.pop(queue, (0, 0)):
+            retention = (configured.settings.archive_keep_ms, configured.settings.archive_max_bytes)
+        if retention != self._queues.pop(queue, (0, 0)):
             self.queues_changed = True
-        if any(limits):
-            self._queues[queue] = limits
+        if any(retention):
+            self._queues[queue] = retention
 
     def take(self, through: int | None = None) -> Write:
         """Remove the oldest rows from the buffer, but none of an entry after `through`."""

@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import Piece, RetentionSettings, StatisticsPage, Write
+from timeball.cluster.archive.commands import Piece, RetentionPolicy, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
@@ -57,7 +57,7 @@ class ArchiveService(Archive):
         replica: Replica,
         channel: Consensus | None,
         location: Location,
-        limits: RetentionSettings,
+        policy: RetentionPolicy,
         *,
         clock: Callable[[], float],
         wall_clock_ms: Callable[[], int],
@@ -68,7 +68,7 @@ class ArchiveService(Archive):
         self._state = state
         self._replica = replica
         link, self._directory = location
-        self._limits = limits
+        self._policy = policy
         self._wall_clock_ms = wall_clock_ms
         self._inline = isinstance(link, InlineLink)
         self._wake = asyncio.Event()
@@ -97,7 +97,7 @@ class ArchiveService(Archive):
         directory = None if self._directory is None else str(self._directory)
         replica = self._replica
         self.storage.opening = commands.Open(
-            directory, self._limits, replica.incarnation, replica.last_index
+            directory, self._policy, replica.incarnation, replica.last_index
         )
         self.feed.follow_the_state()
         self._tasks.append(asyncio.create_task(self._write_forever()))
@@ -341,11 +341,11 @@ class ArchiveService(Archive):
             state="complete",
             detail=_LOST.format(_render(lost_ms)) if lost_ms else "",
             bytes=summary.bytes,
-            max_bytes=self._limits.max_bytes,
+            max_bytes=self._policy.max_bytes,
             executions=summary.executions,
             oldest_ms=summary.oldest_ms,
             complete_since_ms=lost_ms,
-            kept_since_ms=min(summary.oldest_ms or END_MS, summary.time_ms - self._limits.keep_ms),
+            kept_since_ms=min(summary.oldest_ms or END_MS, summary.time_ms - self._policy.keep_ms),
             partial=has_gap or summary.lacks != "nothing",
             dead_letters_intact=not (failing or has_gap or copying)
             and summary.lacks != "dead letters",

@@ -49,7 +49,7 @@ def restore_archive(
     info: BackupInfo,
     state: StateMachine,
     directory: Path,
-    limits: commands.RetentionSettings,
+    policy: commands.RetentionPolicy,
 ) -> int:
     """Create an archive that continues with the restored `state`. Return its executions.
 
@@ -73,7 +73,7 @@ def restore_archive(
             is_page = isinstance(part, StatisticsPage)
             change(msgspec.structs.replace(part, index=info.index) if is_page else part)
 
-        change(commands.Open(str(directory), limits))
+        change(commands.Open(str(directory), policy))
         end = (info.index, state.log_time_ms)
         change(commands.Write(*end, *end, queues=queues))  # a gap, which the frames fill
         decoder = BackupDecoder(on_archive=add)

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from timeball.client.messages.backup import BackupInfo
-from timeball.cluster.archive.commands import RetentionSettings
+from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
 from timeball.cluster.backup.archive import restore_archive
 from timeball.cluster.backup.restore import (
@@ -112,12 +112,11 @@ def _restore_archive(
     file: Path, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
 ) -> None:
     own = settings.archive
-    limits = RetentionSettings(
-        own.keep_ms, own.max_bytes, own.keep_runs
-    )  # the node decides about disk space
+    # The node decides about disk space.
+    policy = RetentionPolicy(own.keep_ms, own.max_bytes, own.keep_runs)
     try:
         with file.open("rb") as data:
-            executions = restore_archive(data, info, state, directory, limits)
+            executions = restore_archive(data, info, state, directory, policy)
     except ArchiveUnavailable as error:
         raise CommandFailed(
             f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "

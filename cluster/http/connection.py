@@ -95,14 +95,27 @@ class ConnectionOwner:
 
 
 class Connection(Watcher):
-    """Serves one client of an HttpServer. Implements `asyncio.Protocol` without inheriting."""
+    """Serves one client of an HttpServer. Implements `asyncio.Protocol` without inheriting.
+
+    These hold between callbacks:
+
+    - Input is handled in the order `_current`, `_parser.parsed`, `_unparsed`. A parsed request
+      waits only behind `_current`, unless the connection is `_ending`.
+    - `_unsent` has a body only while `_current` is the task that writes it.
+    - `_lost` implies `_ending`. Neither is ever reset, and no request starts after either.
+    - `_undelivered` belongs to the latest response, and is called at most once.
+
+    Example: requests A and B arrive in one read. A becomes `_current`, and B waits in the parser.
+    C arrives meanwhile, and waits in `_unparsed`. B starts when A's response is written. After B's
+    response, `_current` is None, and C is parsed in the next loop iteration.
+    """
 
     def __init__(self, server: ConnectionOwner) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._parser = server.new_parser()
         self._transport: asyncio.Transport
-        self.peer = self._lane = ""
+        self.peer = self._buffer_group = ""
         """The key under which this connection is counted; see `peer_key`."""
         self.before_watched_write: Callable[[], None] | None = None
         """Called before writing a response whose loss must be reported. Set by the TLS layer."""
@@ -140,7 +153,7 @@ class Connection(Watcher):
         """Accept the connection, or reject it if a limit is reached."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's does not inherit it
         self._transport.set_write_buffer_limits(SMALL_BYTES, 0)
-        self.peer = self._lane = peer_key(transport.get_extra_info("peername"))
+        self.peer = self._buffer_group = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
             self.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
         else:
@@ -276,7 +289,7 @@ class Connection(Watcher):
         if not pool.may_hold(self, whole):
             self._reading_paused = True
             self._transport.pause_reading()
-            pool.wait(self, whole, self._lane, self._continue_body)
+            pool.wait(self, whole, self._buffer_group, self._continue_body)
             self._hold_input(self._drop_input)
         elif size % PART_BYTES < received or size - received <= LARGE_BYTES:
             self._holds_input = True
@@ -361,7 +374,7 @@ class Connection(Watcher):
         application = self._server.application
         self._undelivered = None  # a new request proves that the last response arrived
         self._keep_alive = item.keep_alive
-        item.request.lane = self._lane
+        item.request.buffer_group = self._buffer_group
         pending = application.prepare(item.request)
         self._current = pending
         pending.watch(self)
@@ -426,7 +439,7 @@ class Connection(Watcher):
                 self._transport.write(self._unsent[start : start + PART_BYTES])
             self._unsent = b""
             if size > LARGE_BYTES:
-                self._lane = f"{self.peer}, keeps up"
+                self._buffer_group = f"{self.peer}, keeps up"
             await self._drain(PART_BYTES, self.abort)
             self._deadline.lift()
             self._responded_at = self._loop.time()

@@ -47,8 +47,8 @@ class Request:
         """Whether the client reads chunked bodies. An HTTP/1.0 client does not."""
         self.principal: object | None = None
         """The authenticated caller, which the application sets before it calls the handler."""
-        self.lane = ""
-        """Requests of one lane wait behind each other for memory; see `BufferPool.wait`."""
+        self.buffer_group = ""
+        """Requests of one group wait behind each other for memory; see `BufferPool.wait`."""
         self.long_poll = False
         """Set by a handler that may wait a long time. A half-close then counts as a disconnect."""
 

@@ -86,6 +86,19 @@ def _slots_for(weight: int) -> int:
 class GroupCommit(Observer):
     """Batches the operations of one node while it is the leader.
 
+    These hold between calls:
+
+    - A proposal without an outcome is in one of the two queues, or in one entry of `_in_flight`.
+      All three are empty unless the node is `_leading`.
+    - `_in_flight` has at most `max_in_flight` entries, in log order, so only its first can be
+      applied next. `_in_flight_slots` is the sum of their `slots`.
+    - While proposals are queued, `_flush_at` is set or `_in_flight` is full.
+    - `_log_time_ms` never decreases, except in `forget_log_time`.
+
+    Example, with `max_in_flight` 1: a is written as entry 7. Then b and c are queued, and no flush
+    is scheduled. When 7 is applied, a gets its result, and b and c are written as entry 8. Had the
+    leadership been lost instead, a would fail with OutcomeUnknown, and b and c with NotLeader.
+
     Args:
         encode: Builds an entry from a log time in milliseconds and a list of operations.
         wall_clock_ms: Returns the time in epoch milliseconds.
@@ -360,7 +373,7 @@ class GroupCommit(Observer):
         if self._share_exceeded or not queue.proposals or queue.proposals[0].size <= half:
             return []
         self._share_exceeded = self._woken = True
-        return self._take(queue, 0, 0, alone=True)[0]
+        return queue.take(0, 0, alone=True)[0]
 
     def _gather(self) -> list[Proposal]:
         """Collect the next entry's operations: work in progress, new work, then sources."""
@@ -377,13 +390,13 @@ class GroupCommit(Observer):
             self._woken = True
         slots -= sum(proposal.slots for proposal in found)
         alone = not (found or new_slots)
-        in_progress, free_bytes = self._take(
-            self._in_progress_work, slots - new_slots, free_bytes - new_bytes, alone=alone
+        in_progress, free_bytes = self._in_progress_work.take(
+            slots - new_slots, free_bytes - new_bytes, alone=alone
         )
         slots -= sum(proposal.slots for proposal in in_progress)
         slots = max(slots - extra, min(slots, new_slots))
-        new, _ = self._take(
-            self._new_work, slots, free_bytes + new_bytes, alone=not (found or in_progress)
+        new, _ = self._new_work.take(
+            slots, free_bytes + new_bytes, alone=not (found or in_progress)
         )
         return in_progress + new + found
 
@@ -414,28 +427,6 @@ class GroupCommit(Observer):
         new_exceeds = new_slots > new_share or new_bytes > bytes_share
         self._share_exceeded = in_progress_exceeds or new_exceeds
         return in_progress_slots, new_slots, new_bytes
-
-    def _take(
-        self, queue: ProposalQueue, slots: int, free_bytes: int, *, alone: bool
-    ) -> tuple[list[Proposal], int]:
-        """Dequeue the proposals that fit. Return them and the bytes that are still free.
-
-        If the entry holds nothing else (`alone`), the first proposal is taken whatever its size.
-        """
-        chosen: list[Proposal] = []
-        while queue.proposals:
-            proposal = queue.proposals[0]
-            if proposal.slots > slots and (chosen or not alone):
-                break
-            if proposal.size > free_bytes and (chosen or not alone):
-                break  # encoding what cannot be written would only block the loop
-            queue.leave()
-            if proposal.waiter.done():
-                continue  # cancelled before it was written
-            slots -= proposal.slots
-            free_bytes -= proposal.size
-            chosen.append(proposal)
-        return chosen, free_bytes
 
     def _ask_sources(self, slots: int) -> list[Proposal]:
         found: list[Proposal] = []

@@ -61,6 +61,26 @@ class ProposalQueue:
         self.slots -= proposal.slots
         return proposal
 
+    def take(self, slots: int, free_bytes: int, *, alone: bool) -> tuple[list[Proposal], int]:
+        """Dequeue the proposals that fit. Return them and the bytes that are still free.
+
+        If the entry holds nothing else (`alone`), the first proposal is taken whatever its size.
+        """
+        chosen: list[Proposal] = []
+        while self.proposals:
+            proposal = self.proposals[0]
+            if proposal.slots > slots and (chosen or not alone):
+                break
+            if proposal.size > free_bytes and (chosen or not alone):
+                break  # encoding what cannot be written would only block the loop
+            self.leave()
+            if proposal.waiter.done():
+                continue  # cancelled before it was written
+            slots -= proposal.slots
+            free_bytes -= proposal.size
+            chosen.append(proposal)
+        return chosen, free_bytes
+
     def reserved(self, slots: int, free_bytes: int, *, whole: bool) -> tuple[int, int]:
         """Return the slots and bytes to reserve in an entry, given this queue's share of each.
 

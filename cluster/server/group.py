@@ -18,7 +18,7 @@ from functools import partial
 from timeball.cluster.api import openapi
 from timeball.cluster.api.calls.consistency import CatchUp
 from timeball.cluster.api.writes.proposals import Proposals
-from timeball.cluster.archive.commands import RetentionSettings
+from timeball.cluster.archive.commands import RetentionPolicy
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.archive.links import Location
 from timeball.cluster.archive.service import ArchiveService
@@ -242,14 +242,14 @@ class RaftGroup(StateObserver):
         if location is None or not own.enabled:
             return None
         min_free_bytes = self._settings.process.min_free_mib * 1024 * 1024
-        limits = RetentionSettings(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
+        policy = RetentionPolicy(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
         raft = replica if isinstance(replica, Consensus) else None
         archive = ArchiveService(
             self.state,
             replica,
             raft,
             location,
-            limits,
+            policy,
             clock=clock,
             wall_clock_ms=now_ms,
             views=self._views,

@@ -120,7 +120,7 @@ class Services:
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     declaration_holds: Holds = field(default_factory=Holds)
     unapplied: dict[tuple[str, str, str], tuple[Finding, bool, float]] = field(default_factory=dict)
-    """See `api.declarations.unapplied`."""
+    """See `api.writes.declarations.unapplied`."""
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""

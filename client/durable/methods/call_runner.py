@@ -47,7 +47,8 @@ from timeball.client.durable.record.raised import (
 )
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter
-from timeball.client.durable.replay.interruptions import CleanupPoint, Interruptions
+from timeball.client.durable.replay.cleanup import CleanupPoint
+from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.time_limits import Expired, TimeLimits
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
@@ -93,7 +94,7 @@ class CallRunner:
         self._changes = CodeChanges(self._context, self._table)
         self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
-        self.limits = TimeLimits(
+        self.time_limits = TimeLimits(
             self._writer,
             self._context,
             self._table,
@@ -102,9 +103,14 @@ class CallRunner:
             self._waits,
             create,
         )
-        self.patches = Patches(self._context, self._table, self.limits, self._waits)
+        self.patches = Patches(self._context, self._table, self.time_limits, self._waits)
         self.acquisitions = Acquisitions(
-            self._run, self._context, self._decision, self._table, self._waits, self.limits.made
+            self._run,
+            self._context,
+            self._decision,
+            self._table,
+            self._waits,
+            self.time_limits.made,
         )
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
@@ -113,9 +119,9 @@ class CallRunner:
         branch = current_branch(blocking or current_loop() is None)
         with self._lock:
             try:
-                surplus = self.limits.name_if_surplus()
+                surplus = self.time_limits.name_if_surplus()
                 call.name = surplus or self._names.number(call, branch, self._has_stored_end)
-                self.limits.made.add(call.name)
+                self.time_limits.made.add(call.name)
                 self._changes.note_call(call)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
@@ -223,8 +229,8 @@ class CallRunner:
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
             interruptions.warn_if_started_over(calls[0].name, timers)
-            self.limits.note_call(calls[0], task)
-            await self.limits.raise_if_late(calls, task)
+            self.time_limits.note_call(calls[0], task)
+            await self.time_limits.raise_if_late(calls, task)
             if task is not None and interruptions.is_held(calls, timers):
                 await self._waits.hold(calls, task)
             if is_cancelled := self.cleanup.stops(calls):
@@ -233,7 +239,7 @@ class CallRunner:
                 await self._waits.until_cancelled(calls[0].name, task, self.cleanup)
             if is_new := not any(table.is_settled(call.name) for call in calls):
                 await self._settle_or_raise(calls, task, may_stay=then is None)
-                await self.limits.raise_if_late(calls, task)
+                await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)
             if then is None:
@@ -364,7 +370,7 @@ class CallRunner:
         ):
             await self._waits.stay(call, stored, called_s)
         else:
-            deadlines = self.limits.deadlines_to_wait_for(task)
+            deadlines = self.time_limits.deadlines_to_wait_for(task)
             await self._waits.until_settled([*calls, *deadlines], blocking)
         while self._should_hand_over(call, blocking):  # it was paused while it waited
             self._waits.add_in_flight(1)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 
-from timeball.client.durable.replay.interruptions import CleanupPoint
+from timeball.client.durable.replay.cleanup import CleanupPoint
 from timeball.client.durable.replay.time_limits import TimeLimits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.transport.scopes import current_loop
@@ -19,13 +19,13 @@ _CHECK_S, _MAX_CHECKS = 0.05, 100
 
 
 async def stop_if_unreached(
-    context: ExecutionContext, limits: TimeLimits, cleanup: CleanupPoint, blocking: bool
+    context: ExecutionContext, time_limits: TimeLimits, cleanup: CleanupPoint, blocking: bool
 ) -> None:
     """Return if the caller may make a new change. With `blocking` it never suspends."""
     is_thread = current_loop() is None
     task = None if blocking or is_thread else asyncio.current_task()
     is_cancelled = not cleanup.allows_new(is_thread)
-    expiring = [limit for limit in limits.around() if limit.must_expire()]
+    expiring = [limit for limit in time_limits.around() if limit.must_expire()]
     if not (is_cancelled or expiring):
         return
     for _ in range(1 if task is None else _MAX_CHECKS):
@@ -36,7 +36,7 @@ async def stop_if_unreached(
         elif is_cancelled and not cleanup.unmade:
             if task is None:
                 cleanup.raise_now(is_thread)
-            await limits.waits.until_cancelled("$change", task, cleanup)
+            await time_limits.waits.until_cancelled("$change", task, cleanup)
         elif task is not None:
             await asyncio.sleep(_CHECK_S)
     context.warn(

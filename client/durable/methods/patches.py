@@ -45,13 +45,17 @@ class Patches:
     """The patches of one call of a handler. Any thread may ask for one."""
 
     def __init__(
-        self, context: ExecutionContext, table: CheckpointTable, limits: TimeLimits, waits: Waits
+        self,
+        context: ExecutionContext,
+        table: CheckpointTable,
+        time_limits: TimeLimits,
+        waits: Waits,
     ) -> None:
         self._context = context
         self._table = table
-        self._limits = limits
+        self._time_limits = time_limits
         self._waits = waits
-        self._places = {each.name: place for place, each in enumerate(limits.delivered)}
+        self._places = {each.name: place for place, each in enumerate(time_limits.delivered)}
         self._reached = -1
         self._unmade: list[tuple[int, str]] | None = None
         """The calls of earlier runs with their places. Those that are made leave from the end."""
@@ -61,7 +65,7 @@ class Patches:
         self._reasons: dict[str, str] = {}
         """By a stored call that was still to be made, a patch that was False because of it."""
         self._stored_reasons: dict[tuple[str, int], str] = {}
-        for fact in limits.delivered:
+        for fact in time_limits.delivered:
             if fact.name.startswith(PATCH):
                 name, number, is_new, reason = fact.value
                 self._note(name, number, is_new)
@@ -101,7 +105,9 @@ class Patches:
         if line != first_line:
             return latest
         place = self._places.get(_fact_of(name, number + 1), math.inf)
-        if any(x.is_overdue() and self._places[x.expiry] < place for x in self._limits.around()):
+        if any(
+            x.is_overdue() and self._places[x.expiry] < place for x in self._time_limits.around()
+        ):
             return False  # an earlier run expired before it got here, so this is no pass
         is_thread = current_loop() is None
         with self._lock:
@@ -126,7 +132,7 @@ class Patches:
     def warn_of_unreached(self) -> None:
         """Call this when the run has replayed all that it is going to."""
         for call, name in list(self._reasons.items()):
-            if call not in self._limits.made:
+            if call not in self._time_limits.made:
                 self._context.warn(
                     f"patched({name!r}) was False because an earlier run had made the call "
                     f"{call!r}, which this replay has not made. If that call came before the "
@@ -153,13 +159,13 @@ class Patches:
     def _has_passed(self) -> bool:
         """A call that precedes what this branch has replayed is one that a deploy has removed."""
         reached = self._reached if _is_only_branch() else self._reached_in_branch()
-        delivered, enqueues = self._limits.delivered, self._context.started_work
+        delivered, enqueues = self._time_limits.delivered, self._context.started_work
         with self._lock:
             if (unmade := self._unmade) is None:
                 unmade = self._unmade = [
                     (place, name) for place, x in enumerate(delivered) for name in _calls_of(x)
                 ]
-            while unmade and unmade[-1][1] in self._limits.made:
+            while unmade and unmade[-1][1] in self._time_limits.made:
                 unmade.pop()
             if unmade and unmade[-1][0] > reached and _AHEAD.get() is not self:
                 return True
@@ -172,13 +178,13 @@ class Patches:
         Of several that ask, the one that got here first in the earlier run decides first.
         """
         thread, reached = threading.current_thread(), self._reached_in_branch()
-        self._asking[thread] = self._limits.delivered[reached].end_ms if reached >= 0 else 0
+        self._asking[thread] = self._time_limits.delivered[reached].end_ms if reached >= 0 else 0
         until_s = time.monotonic() + _CATCH_UP_S
         try:
             while self._has_passed():
                 asking = self._asking.copy()
                 is_first = min(asking, key=asking.__getitem__) is thread
-                if is_first and not self._waits.are_threads_working(asking):
+                if is_first and not self._waits.activity.are_threads_working(asking):
                     return self._has_passed()
                 if time.monotonic() >= until_s:
                     return True

@@ -4,7 +4,7 @@ The worker records which task has started which (`handlers.exits`), and here the
 handler may run a loop of its own, which the worker does not observe. All tasks of such a loop count
 as the handler's.
 
-Timers are recorded so that a task's deadlines survive a suspension; see `interruptions`. Every
+Timers are recorded so that a task's deadlines survive a suspension (`replay.interruptions`). Every
 library ends a time limit from `loop.call_at` or `loop.call_later`, so those two are wrapped. A
 timer is recorded before its task makes a durable call, because the limit begins before that.
 """
@@ -62,6 +62,11 @@ class HandlerTimer:
     def is_live(self) -> bool:
         """Whether it has neither fired nor been cancelled."""
         return self.handle is not None and not self.handle.cancelled()
+
+    @property
+    def callback_name(self) -> str:
+        """The library's private name for the callback, such as asyncio's `_on_timeout`."""
+        return getattr(self.callback, "__name__", "")
 
     def __call__(self) -> None:
         self._fire(partial(self.callback, *self._args))

@@ -62,7 +62,24 @@ _TRIES = count()
 
 
 class StreamWriter:
-    """The streams of one lease. Any thread may write."""
+    """The streams of one lease. Any thread may write.
+
+    A *change* is an item, or the discarding of a source. These hold whenever `_lock` is free:
+
+    - `_acknowledged <= _sent <= _queued` count changes, and `_unsent` has `_queued - _sent`.
+    - `_acknowledged < _sent` means that one append is in flight, or has failed with `_error`.
+      Changes wait in `_unsent` only then, so nothing is sent after a failure.
+    - `_waiters` is sorted by the count that each waits for, which is above `_acknowledged`. It is
+      empty after a failure.
+
+    Example: a task writes three items at once, and then flushes.
+
+        event                _queued   _sent   _acknowledged
+        it writes a          1         1       0               append 1 has a
+        it writes b and c    3         1       0               `flush` waits for 3
+        append 1 is stored   3         3       1               append 2 has b and c
+        append 2 is stored   3         3       3               `flush` returns
+    """
 
     def __init__(self, writer: RunWriter, context: ExecutionContext, decision: Decision) -> None:
         self._writer = writer

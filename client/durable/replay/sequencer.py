@@ -52,6 +52,24 @@ class Sequencer:
 
     `is_timer_due` says whether a stored time limit has to expire before the next release.
     `on_stop` is called when no further outcome can be released for now.
+
+    An outcome *has a place* once its position in the order is fixed. These always hold:
+
+    - `_ahead` is the rest of that order, and a subset of `_placed`. Places are added only when it
+      is empty, so a new outcome cannot overtake a recorded one unless that is given up.
+    - `_placed` is `order.sequence` plus `newly_placed`, and these two share no name.
+    - `_unsorted` is a subset of `waiting`, and shares no name with `_ahead`.
+    - `_alarm` is set only while `_waits_for_record`. That stays False from the alarm to `rewind`.
+    - No waiting outcome is released while `_pauses` is positive.
+
+    Example: an earlier run saw b and then a. This one gets a, then the new outcome c, and then b.
+
+        event          waiting   _ahead   _unsorted
+        a and c wait   a c       b a      c           nothing is released, because b is next
+        b waits        a c b     b a      c
+        b is released  a c       a        c           the task reacts to b until it is quiet
+        a is released  c                  c
+        c is released                                 it gets the place after a, in `newly_placed`
     """
 
     def __init__(

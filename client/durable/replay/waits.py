@@ -19,27 +19,28 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from timeball.client.durable.observed import branches, introspection
+from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer
-from timeball.client.durable.observed.threads import Blocked, Threads
+from timeball.client.durable.observed.threads import Threads
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.replay.activity import BranchActivity, Parked
+from timeball.client.durable.replay.cleanup import WHY, CleanupPoint
 from timeball.client.durable.replay.idleness import Idleness
-from timeball.client.durable.replay.interruptions import WHY, CleanupPoint, Interruptions, expiry_of
-from timeball.client.durable.replay.scopes import Scopes, passive_around
+from timeball.client.durable.replay.interruptions import Interruptions, expiry_of
+from timeball.client.durable.replay.scopes import Scopes
 from timeball.client.durable.replay.sequencer import Sequencer
 from timeball.client.handlers.context import ExecutionContext, post
-from timeball.client.handlers.durable_methods import Scope, Suspended
-from timeball.client.handlers.exits import is_observed
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.messages import Checkpoint, Suspension
 from timeball.client.transport.scopes import current_loop
@@ -63,16 +64,21 @@ _THREAD_CHECK_S = 0.02
 _WARN_S = 60.0
 
 
-class _Parked(NamedTuple):
-    names: Sequence[str]
-    task: asyncio.Task[Any]
-    scope: Scope | None
-    thread: threading.Thread
-    is_held: bool = False
-
-
 class Waits:
-    """The calls of one lease that are in flight or parked."""
+    """The calls of one lease that are in flight or parked.
+
+    These hold between the steps of the handler:
+
+    - `_in_flight` includes `_polls` and the writes in `_recording`. The run suspends for its waits
+      only at 0, so it does not lose the result of a function that is running.
+    - Each call that `_held`, `_staying` or `_to_cancel` counts has its own entry in `_parked`.
+    - A call that waits for a handover counts in `_leaving` instead of `_in_flight`.
+    - `_watcher` is the only scheduled call of `_watch`, which decides what parked calls do next.
+
+    Example: a task gathers a checkpoint and a sleep of an hour. The sleep is stored and parks, but
+    `_in_flight` is 1 while the checkpoint's function runs, so `_watch` does nothing. Once the value
+    is stored and released, every branch rests, and the run suspends until the sleep ends.
+    """
 
     def __init__(
         self,
@@ -102,7 +108,8 @@ class Waits:
         """Those of the calls in flight that only ask for the state of a wait."""
         self._threads = Threads(context)
         self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
-        self._parked: dict[asyncio.Future[None], _Parked] = {}
+        self._parked: dict[asyncio.Future[None], Parked] = {}
+        self.activity = BranchActivity(self._parked, self._threads, self.scopes)
         self._held = self._quiet = 0
         self._to_cancel: dict[asyncio.Task[Any], CleanupPoint] = {}
         """The branches that have come to where their job was cancelled."""
@@ -271,7 +278,7 @@ class Waits:
         loop = asyncio.get_running_loop()
         woken = woken or loop.create_future()
         timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = _Parked(
+        self._parked[woken] = Parked(
             names, task, self.scopes.current, threading.current_thread(), is_held
         )
         self._watch_soon(loop)
@@ -302,7 +309,7 @@ class Waits:
                 if tasks := self._tasks_of_blocked():
                     has_rested = False
                     post(loop := tasks[0].get_loop(), self._watch_soon, loop)
-                elif self._in_flight or self.are_threads_working() or self._must_stay():
+                elif self._in_flight or self.activity.are_threads_working() or self._must_stay():
                     has_rested = False
                 elif has_rested:
                     break
@@ -323,26 +330,6 @@ class Waits:
         known = self._writer.task_of(self._context), *self.scopes.branches, *self._branches.copy()
         tasks = [x for x in known if isinstance(x, asyncio.Task) and not x.done()]
         return tasks[:1]
-
-    def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
-        """Whether a thread that is not in a durable wait can make progress."""
-        parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
-        waiting = {
-            threading.current_thread(),
-            *besides,
-            *blocked,
-            *(each.thread for each in parked),
-        }
-        if passive_around(scopes := self._waiting_scopes()):
-            _, nested = self.scopes.divide((), scopes)
-            return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
-        return self._threads.are_working(waiting, self.scopes.branches)
-
-    def _waiting(self) -> list[_Parked | Blocked]:
-        return [*self._parked.copy().values(), *self._threads.blocked.copy().values()]
-
-    def _waiting_scopes(self) -> list[Scope | None]:
-        return [each.scope for each in self._waiting()]
 
     # --- short sleeps ------------------------------------------------------------------------
 
@@ -426,7 +413,9 @@ class Waits:
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
         must_leave = self._leaving > 0 or self._idleness.is_evicted
         is_overdue = must_leave and checks >= _PROMPT_CHECKS and not is_enqueuing
-        is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
+        is_resting = not is_busy and (
+            is_overdue or not self.activity.is_working(loop, roots, self._branches)
+        )
         action = self._next_action(roots, is_resting, is_overdue)
         self._quiet = 0 if action is None else self._quiet + 1
         if action is not None and (
@@ -451,7 +440,7 @@ class Waits:
         if is_resting and is_overdue:
             return partial(self._suspend, roots, timers)
         if (timer := self._due_timer(timers)) is not None:
-            is_ready = is_resting or not self._is_working_within(timer)
+            is_ready = is_resting or not self.activity.is_working_within(timer, self._branches)
             return partial(self.expire, timer) if is_ready else None
         sequencer, expiries = self.sequencer, list(map(expiry_of, timers))
         if sequencer.waiting or any(map(sequencer.has_place, expiries)):
@@ -472,7 +461,7 @@ class Waits:
     def _must_stay(self) -> bool:
         """A suspension waits for the keys of one acquisition only, which would delay the others."""
         may_stay = self._writer.can_watch and not (self._leaving or self._idleness.is_evicted)
-        return may_stay and self._table.waits_for_different_keys(self._parked_names())
+        return may_stay and self._table.waits_for_different_keys(self.activity.waiting_names())
 
     def _due_timer(self, timers: list[HandlerTimer]) -> HandlerTimer | None:
         """Return the stored time limit that must expire before any further outcome."""
@@ -504,26 +493,6 @@ class Waits:
             self._decision.record(error)
         self._wake_held()
 
-    def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
-        if any(future.done() for future in self._parked):
-            return True
-        if not is_observed(loop) and introspection.has_other_timers(loop):
-            return True  # in a plain handler's own loop, any timer but ours may be a deadline
-        if self.are_threads_working():
-            return True
-        in_threads = [each.scope for each in self._threads.blocked.copy().values()]
-        family = branches.family_of(roots)
-        passive, nested = self.scopes.divide(family, self._waiting_scopes(), in_threads)
-        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
-        tasks |= roots | self._branches | passive
-        # The thread of a passive task must not also excuse another task's call in an executor.
-        others = sum(self.scopes.branch_of(scope) not in passive for scope in in_threads)
-        return branches.is_working(tasks, self._parked, passive, others)
-
-    def _is_working_within(self, timer: HandlerTimer) -> bool:
-        enclosed = {task for task in self._branches if branches.encloses(timer, task)}
-        return branches.is_working(enclosed | {timer.task}, self._parked)
-
     def _timers(self) -> list[HandlerTimer]:
         """Return the timers around the parked calls, and all that are declared."""
         parked = sorted(self._parked.values(), key=lambda each: min(each.names))
@@ -550,7 +519,7 @@ class Waits:
             return
         for future in [*roots, *self._parked]:
             future.cancel("the execution suspends")
-        self._decision.suspend(self._waiting_for([*self._parked_names(), *deadlines]))
+        self._decision.suspend(self._waiting_for([*self.activity.waiting_names(), *deadlines]))
 
     async def _store_last_facts(self) -> None:
         with suppress(Exception, Suspended):  # the decision or the context has the error
@@ -566,7 +535,7 @@ class Waits:
                 "be working, so it stays in this worker's memory. If a library only waits there, "
                 "put it into `with run.scope(name, passive=True):`",
                 self._context.execution_id,
-                self._parked_names()[0],
+                self.activity.waiting_names()[0],
             )
 
     def _suspend_blocking(self, names: list[str]) -> NoReturn:
@@ -575,15 +544,12 @@ class Waits:
             if (earlier := decision.suspension) is not None and earlier.waiting_for:
                 decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
             decision.suspend(
-                self._waiting_for(list(dict.fromkeys([*names, *self._parked_names()])))
+                self._waiting_for(list(dict.fromkeys([*names, *self.activity.waiting_names()])))
             )
             while self._in_flight and not self._context.is_interrupted:  # those of other threads
                 self._lock.wait(_MAX_CHECK_S)
         decision.raise_if_made()
         raise AssertionError("a suspension or an error is recorded")
-
-    def _parked_names(self) -> list[str]:
-        return list({name: None for each in self._waiting() for name in each.names})
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:

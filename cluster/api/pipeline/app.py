@@ -493,7 +493,7 @@ class RequestTask(PendingResponse, Watcher):
         elif self._wanted_bytes:
             self.request.long_poll = False
             self._application.responses.wait(
-                self, self._wanted_bytes, self.request.lane, self._repeat
+                self, self._wanted_bytes, self.request.buffer_group, self._repeat
             )
         else:
             self.set_result(None)

@@ -89,7 +89,7 @@ class StorageEngine:
     def _open(self, command: commands.Open) -> Summary:
         self.close()
         directory = None if command.directory is None else Path(command.directory)
-        self._disk = self._disk or ArchiveDisk(directory, command.limits.min_free_bytes)
+        self._disk = self._disk or ArchiveDisk(directory, command.policy.min_free_bytes)
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
@@ -100,7 +100,7 @@ class StorageEngine:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
         replayed = Replayed()
-        writer = ArchiveWriter(db, self._disk, command.limits, replayed, self._budget)
+        writer = ArchiveWriter(db, self._disk, command.policy, replayed, self._budget)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))

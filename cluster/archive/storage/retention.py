@@ -15,12 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from timeball.cluster.archive.commands import (
-    FIRST_CELL,
-    Evicted,
-    RetentionByQueue,
-    RetentionSettings,
-)
+from timeball.cluster.archive.commands import FIRST_CELL, Evicted, RetentionByQueue, RetentionPolicy
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Item, Row
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks
@@ -53,10 +48,10 @@ def _has_failed(row: Item) -> bool:
 class Retention:
     """The retention rules, within one transaction."""
 
-    def __init__(self, blocks: Blocks, limits: RetentionSettings, progress: Progress) -> None:
+    def __init__(self, blocks: Blocks, policy: RetentionPolicy, progress: Progress) -> None:
         self._blocks = blocks
         self._db = blocks.db
-        self._limits = limits
+        self._policy = policy
         self._progress = progress
 
     def split(self, rows: Sequence[Item]) -> dict[tuple[str, int], list[Item]]:
@@ -79,8 +74,8 @@ class Retention:
     def configure(self, queues: RetentionByQueue | None) -> None:
         """Apply changed limits to the blocks that exist."""
         db, progress = self._db, self._progress
-        if progress.keep_ms != self._limits.keep_ms:
-            progress.keep_ms = self._limits.keep_ms
+        if progress.keep_ms != self._policy.keep_ms:
+            progress.keep_ms = self._policy.keep_ms
             db.execute(
                 "UPDATE blocks SET check_ms = min(last_ms, first_ms + ?1 / 8) + ?1"
                 " WHERE check_ms != 0",
@@ -126,7 +121,7 @@ class Retention:
         return self._progress.queues.get(queue, (0, 0))[0]
 
     def _keep_ms(self, queue: str) -> int:
-        return self._own_keep_ms(queue) or self._limits.keep_ms
+        return self._own_keep_ms(queue) or self._policy.keep_ms
 
     def _drop(self, block: Block, kept: list[Row], cause: str) -> int:
         """Delete a block, of which the caller stores `kept` again. Return the dead letters lost."""
@@ -161,7 +156,7 @@ class Retention:
 
     def _latest_runs(self, rows: list[Row]) -> list[Row]:
         """Return the rows that are among the latest of their job. Their block must still exist."""
-        keep_runs = self._limits.keep_runs
+        keep_runs = self._policy.keep_runs
         if not keep_runs:
             return []
         latest: set[int] = set()

@@ -19,7 +19,7 @@ from timeball.cluster.archive.commands import (
     Piece,
     Regain,
     Repair,
-    RetentionSettings,
+    RetentionPolicy,
     Salvage,
     StatisticsPage,
     Summary,
@@ -83,19 +83,19 @@ class ArchiveWriter:
         self,
         db: sqlite3.Connection,
         disk: ArchiveDisk,
-        limits: RetentionSettings,
+        policy: RetentionPolicy,
         replayed: Replayed,
         budget: IndexBudget,
     ) -> None:
         self._db = db
         self._disk = disk
-        self._limits = limits
+        self._policy = policy
         self._replayed = replayed
         self._budget = budget
         self._blocks = Blocks(db, budget)
         self._counting = statistics.Counting(db)
         self.progress = load_progress(db)
-        self._retention = Retention(self._blocks, limits, self.progress)
+        self._retention = Retention(self._blocks, policy, self.progress)
         self._now_ms = 0
         self._steps = _STEPS
         """The work that retention may do next. It grows with each block, so it keeps up."""
@@ -153,7 +153,7 @@ class ArchiveWriter:
                     self.progress.adopting = None
                 case Repair():
                     self._repair(command.block)
-            busy |= self._retention.enforce(self._now_ms, self._limits.max_bytes, self._steps)
+            busy |= self._retention.enforce(self._now_ms, self._policy.max_bytes, self._steps)
             self._steps = _STEPS
             if not disk.low:
                 busy |= self._blocks.index_more(_INDEX_STEP)
@@ -196,7 +196,7 @@ class ArchiveWriter:
         """Shrink the file if it is too large or too empty. Return whether more remains."""
         db, size = self._db, file_bytes(self._db)
         unused = size - used_bytes(db)
-        if not unused or (size <= self._limits.max_bytes * 1.05 and unused <= size / 4 + MIN_BYTES):
+        if not unused or (size <= self._policy.max_bytes * 1.05 and unused <= size / 4 + MIN_BYTES):
             return False
         db.executescript(f"PRAGMA incremental_vacuum({_VACUUM_PAGES})")
         return scalar(db, "PRAGMA freelist_count") > 0

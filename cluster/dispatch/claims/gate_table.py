@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lanes import Gate
+from timeball.cluster.dispatch.claims.lanes import Gate, Gathering, Lane, Needs, QueueLanes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, limits_of
-from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse
+from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse, Uses
 
 NO_GATES: Final[dict[str, Gate]] = {}
 
@@ -39,6 +39,28 @@ class GateTable:
         if gate is None:
             gate = gates[key] = Gate(name, key, is_named, self.next_number())
         return gate
+
+    def new_lane(
+        self,
+        kind: object,
+        needs: Needs,
+        queue: QueueLanes | None,
+        uses: Uses,
+        key: str,
+        batch: Gathering | None = None,
+    ) -> Lane:
+        """Return an empty lane, and count it at the gates of its uses and its concurrency key."""
+        gates = [self.gate(use.limit, use.key, True) for use in uses]
+        key_gate = self.gate(queue.name, key, False) if key and queue is not None else None
+        for gate in gates if key_gate is None else [*gates, key_gate]:
+            gate.lanes += 1
+        home = key_gate or (gates[0] if gates or batch is None else batch.gate)
+        for gate in gates:
+            if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
+                home = gate
+        lane = Lane(kind, needs, queue, gates, home)
+        lane.key_gate, lane.batch = key_gate, batch
+        return lane
 
     def drop_if_unused(self, gate: Gate) -> None:
         """Forget a gate that no lane passes and no share is counted in."""

@@ -55,7 +55,26 @@ _PASSING: Final = (named_limits.MAX_CONCURRENCY, named_limits.RATE_LIMIT, EARLIE
 
 
 class Gatekeeper:
-    """The lanes and gates of one leader term. Changes take effect in `run`."""
+    """The lanes and gates of one leader term. Changes take effect in `run`.
+
+    These hold between calls, until `close`:
+
+    - Each execution in `entries` is in one lane of `_lanes`, and none of those lanes is empty.
+    - A lane waits at one gate or is offered, never both. If it does neither, it is in `_to_move`.
+    - A gate's `places` and `cost` are the sums of its shares in `Lane.reserved_shares` and in
+      `table.bound`. The state's own usage comes on top. Reserved shares have a `lapse` timer.
+    - A gate is in `table` exactly while a lane passes it or a share counts in it.
+    - `waiting[limit]` is the sum of the sizes of the lanes that wait at that limit's gates.
+
+    Example: a limit has one place, which a running job holds. Jobs a and b come due in one lane,
+    and a worker is waiting. `run` follows each event.
+
+        event                        the lane             the gate's `places`
+        `add` a and b                waits at the gate    0   the state counts the running job
+        that ends: `limit_changed`   offers a             1   reserved, so no other lane takes it
+        a claim takes a: `admit`     waits, with b only   1   bound to the claim in flight
+        it is applied: `unbind`      waits                0   the state counts a
+    """
 
     def __init__(
         self,
@@ -127,7 +146,7 @@ class Gatekeeper:
             if queue is None:
                 queue = self._queues[job.queue] = QueueLanes(job.queue)
             gathering = None if batch is None or size == 1 else Gathering(size, batch.wait_ms)
-            lane = self._lanes[kind] = self._new_lane(kind, needs, queue, uses, key, gathering)
+            lane = self._lanes[kind] = self.table.new_lane(kind, needs, queue, uses, key, gathering)
             lane.is_urgent, lane.has_one_cost = is_urgent, by_cost
         order = (-definition_of(execution).priority, execution.due_ms, execution.sequence)
         entry = self.entries[execution] = LaneEntry(execution, lane, order, uses)
@@ -248,7 +267,7 @@ class Gatekeeper:
         """Return the lane that keeps a lease's place in line. It is offered in its turn."""
         tickets = self.tickets.setdefault(execution, {})
         if name not in tickets:
-            lane, limits = self._new_lane(name, ((), ""), None, uses, ""), self._state.limits
+            lane, limits = self.table.new_lane(name, ((), ""), None, uses, ""), self._state.limits
             for use in uses:  # those that wait for its own place must not go first
                 allowance = limits.allowance(use.limit, use.key)
                 if allowance is not None and allowance.max_concurrency:
@@ -369,10 +388,10 @@ class Gatekeeper:
         lane.is_offered = True
         if lane.queue is None or (left is not None and _is_expected(lane)):
             self._reserve(lane, lane.gates, lane.head.uses, now_ms)
-            for _ in range(lane.batch_count - 1 if lane.reserved else 0):
+            for _ in range(lane.batch_count - 1 if lane.reserved_shares else 0):
                 if not self._fits(lane, lane.head, now_ms):
                     break
-                lane.reserved += reserve(lane.gates, lane.head.uses)
+                lane.reserved_shares += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
             lane.queue.offer(lane)
             self._offers[lane.head.execution] = None
@@ -394,7 +413,7 @@ class Gatekeeper:
         """Return whether a lane's head fits everywhere, in its turn. If not, make it wait."""
         head = lane.head
         assert head is not None
-        reserved = lane.reserved
+        reserved = lane.reserved_shares
         self._withdraw_reservation(lane)
         if lane.key_gate is not None and not self._has_key(head.execution):
             self._wait(lane, lane.key_gate, aside=True)
@@ -501,7 +520,7 @@ class Gatekeeper:
         self, lane: Lane, gates: list[Gate], uses: Sequence[LimitUse], now_ms: int
     ) -> None:
         if gates:
-            lane.reserved = reserve(gates, uses)
+            lane.reserved_shares = reserve(gates, uses)
             lasts_ms = RESERVATION_MS
             if lane.queue is not None and lane.queue.first_reserved is None:
                 lane.queue.first_reserved = lane
@@ -513,7 +532,7 @@ class Gatekeeper:
             self.timers.cancel(lane.lapse)
             if lane.queue is not None and lane.queue.first_reserved is lane:
                 lane.queue.first_reserved = None
-            shares, lane.reserved, lane.lapse = lane.reserved, [], None
+            shares, lane.reserved_shares, lane.lapse = lane.reserved_shares, [], None
             self._free(shares)
 
     def _free(self, shares: list[tuple[Gate, int]]) -> None:
@@ -524,28 +543,7 @@ class Gatekeeper:
                 self._to_review[gate] = None
             self.table.drop_if_unused(gate)
 
-    # Creating and deleting lanes and gates.
-
-    def _new_lane(
-        self,
-        kind: object,
-        needs: Needs,
-        queue: QueueLanes | None,
-        uses: Uses,
-        key: str,
-        batch: Gathering | None = None,
-    ) -> Lane:
-        gates = [self.table.gate(use.limit, use.key, True) for use in uses]
-        key_gate = self.table.gate(queue.name, key, False) if key and queue is not None else None
-        for gate in gates if key_gate is None else [*gates, key_gate]:
-            gate.lanes += 1
-        home = key_gate or (gates[0] if gates or batch is None else batch.gate)
-        for gate in gates:
-            if gate.lanes < home.lanes or (gate.lanes == home.lanes and not home.key):
-                home = gate
-        lane = Lane(kind, needs, queue, gates, home)
-        lane.key_gate, lane.batch = key_gate, batch
-        return lane
+    # Deleting lanes and gates.
 
     def _remove(self, entry: LaneEntry) -> None:
         lane, queue = entry.lane, entry.lane.queue

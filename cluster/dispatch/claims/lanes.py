@@ -217,7 +217,17 @@ class Lane:
             "is_offered",
             "is_urgent",
         ),
-        *("key_gate", "kind", "lapse", "lapses", "moves", "needs", "reserved", "queue", "size"),
+        *(
+            "key_gate",
+            "kind",
+            "lapse",
+            "lapses",
+            "moves",
+            "needs",
+            "reserved_shares",
+            "queue",
+            "size",
+        ),
         "stay",
     )
 
@@ -245,7 +255,7 @@ class Lane:
         """Where it waits."""
         self.stay = 0
         """Identifies its wait at `gate`."""
-        self.reserved: list[tuple[Gate, int]] = []
+        self.reserved_shares: list[tuple[Gate, int]] = []
         """The gates that keep a place for its head, each with a cost."""
         self.lapse: Timer | None = None
         self.moves = self.lapses = 0

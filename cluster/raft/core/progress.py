@@ -31,7 +31,25 @@ PROBING, REPLICATING, INSTALLING = State
 
 
 class FollowerProgress:
-    """One follower, as its leader sees it."""
+    """One follower, as its leader sees it.
+
+    These hold until the leader closes it:
+
+    - `match` is the highest index that the disk `incarnation` has acknowledged. Only `restart`
+      lowers it. That disk is never in `_gone`.
+    - `match < next` while probing or replicating. While replicating, the entries between the two
+      are in flight.
+    - `snapshot` is set exactly while installing, and `snapshot_acked <= snapshot_sent`.
+
+    Example: a new leader has 10 entries, and the follower has the first 7.
+
+        event                         state         match   next
+        the term begins               probing       0       11
+        the probe at 10 is refused    probing       0       8
+        the probe at 7 is accepted    replicating   7       8
+        8 to 10 are sent              replicating   7       11
+        they are acknowledged         replicating   10      11
+    """
 
     def __init__(self, next_index: int, now: float, window: SendWindow) -> None:
         self.window = window

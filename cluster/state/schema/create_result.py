@@ -21,7 +21,7 @@ class CreateStatus(enum.IntEnum):
     FULL = 3
     """The cluster holds the maximum number of pending executions or of queues."""
     INVALID = 4
-    """The definition exceeds the limits of the state (see `limits`); nothing was created."""
+    """The definition exceeds the bounds of the state (see `bounds`); nothing was created."""
     REJECTED = 5
     """Like `DUPLICATE`, but the request asked for duplicates to be rejected."""
     KEYS_FULL = 6

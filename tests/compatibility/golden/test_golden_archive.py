@@ -29,7 +29,7 @@ def engine(tmp_path, request):
     with closing(load(tmp_path, request.param)) as db:
         incarnation = database.load_progress(db).incarnation
     with closing(StorageEngine()) as engine:
-        limits = commands.RetentionSettings(7 * DAY_MS, 10**9, 30)
+        limits = commands.RetentionPolicy(7 * DAY_MS, 10**9, 30)
         assert engine.change(commands.Open(str(tmp_path), limits, incarnation)).executions == 6
         yield engine
 

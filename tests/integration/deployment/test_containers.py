@@ -115,7 +115,7 @@ def change(command):
     return summary
 
 directory, hour_ms = "/var/lib/timeball/archive", 3_600_000
-change(commands.Open(directory, commands.RetentionSettings(100 * hour_ms, 10**9, 30)))
+change(commands.Open(directory, commands.RetentionPolicy(100 * hour_ms, 10**9, 30)))
 finished = [
     rows.Row(rows.end_of(0) + n, rows.SUCCEEDED, n, 1, n // 30 * 1_000, "q", f"task{n % 30}")
     for n in range(1, 30 * 120)
@@ -124,7 +124,7 @@ for row in finished:
     row.body = rows.as_body(os.urandom(1_000))
 change(commands.Write(0, 0, 1, 120_000, [rows.encode(finished)]))
 change(commands.Write(1, 0, 1, 0, now_ms=3 * hour_ms))  # the statistics of each second expire
-change(commands.Open(directory, commands.RetentionSettings(100 * hour_ms, 2**20, 30)))
+change(commands.Open(directory, commands.RetentionPolicy(100 * hour_ms, 2**20, 30)))
 assert change(commands.Write(1, 0, 1, 0, now_ms=3 * hour_ms)).executions < 1_000
 """
 

@@ -261,7 +261,7 @@ APPLICATION = (
     Mutant(
         "expired-proposals-are-written",
         "An expired proposal is never written, because its caller may have moved on (F12).",
-        f"{COMMIT}::GroupCommit._take",
+        "cluster/raft/proposal_queue.py::ProposalQueue.take",
         "if proposal.waiter.done():",
         "if False:",
         ["test_cancelled_proposal_futures_do_not_affect_other_proposals"],

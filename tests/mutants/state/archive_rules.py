@@ -94,7 +94,7 @@ RULES = (
         "history-hides-an-early-loss",
         "History admits a loss until its records would have expired.",
         f"{SERVICE}.status",
-        "summary.time_ms - self._limits.keep_ms",
+        "summary.time_ms - self._policy.keep_ms",
         "END_MS",
         ["test_every_list_admits_what_an_archive_that_was_down_has_lost"],
     ),

@@ -14,7 +14,7 @@ from timeball.cluster.archive.storage.engine import StorageEngine
 from timeball.cluster.backup.archive import restore_archive
 from timeball.cluster.backup.restore import fence_old_cluster, load_backup
 
-LIMITS = commands.RetentionSettings(10**12, 10**9, 30)
+LIMITS = commands.RetentionPolicy(10**12, 10**9, 30)
 
 
 def restored_dead_letters(file, directory):

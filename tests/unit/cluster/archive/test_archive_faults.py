@@ -242,7 +242,7 @@ def test_archive_data_copied_from_a_peer_does_not_undo_a_later_purge():
     purge = rows.encode([rows.Row(rows.end_of(2) + 1, rows.PURGED, 7, 1, 2_000, "q")])
     with closing(peer), closing(engine):
         for one in (peer, engine):
-            one.change(commands.Open(None, commands.RetentionSettings(10**9, 10**9, 30)))
+            one.change(commands.Open(None, commands.RetentionPolicy(10**9, 10**9, 30)))
         peer.change(commands.Write(0, 0, 2, 1_000, [dead]))
         (gap,) = engine.change(commands.Write(2, 1_000, 3, 2_000, [purge])).gaps
         piece = peer.read(commands.Export(gap.after, gap.through))
@@ -446,7 +446,7 @@ async def test_archive_with_a_newer_schema_is_not_modified(tmp_path):
 def test_archive_is_reset_when_a_recovery_has_cut_its_entries_from_the_log(
     tmp_path, incarnation, last_index, kept
 ):
-    limits = commands.RetentionSettings(10**9, 10**9, 30)
+    limits = commands.RetentionPolicy(10**9, 10**9, 30)
     written = [rows.Row(rows.end_of(n) + 1, rows.SUCCEEDED, n, 1, 1_000, "q") for n in (0, 1)]
     with closing(StorageEngine()) as engine:
         engine.change(commands.Open(str(tmp_path), limits, 1, 0))

@@ -52,7 +52,7 @@ def engines():
     """An archive that gets single rows, and one that gets the same executions in packs."""
     both = StorageEngine(), StorageEngine()
     for engine in both:
-        engine.change(commands.Open(None, commands.RetentionSettings(7 * DAY_MS, 10**9, 30)))
+        engine.change(commands.Open(None, commands.RetentionPolicy(7 * DAY_MS, 10**9, 30)))
     yield both
     for engine in both:
         engine.close()

@@ -20,9 +20,7 @@ async def test_cheap_archive_reads_overtake_expensive_ones(tmp_path):
     link = ProcessLink()
     await link.connect()
     try:
-        await link.change(
-            commands.Open(str(tmp_path), commands.RetentionSettings(10**9, 10**9, 30))
-        )
+        await link.change(commands.Open(str(tmp_path), commands.RetentionPolicy(10**9, 10**9, 30)))
         await link.change(commands.Write(0, 0, 1, 1_000, [rows.encode(dead)]))
         scan = commands.GroupDead(Filter(reason="r"), 1_000)
         expensive = [asyncio.ensure_future(link.read(scan)) for _ in range(5)]

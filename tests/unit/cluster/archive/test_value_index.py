@@ -56,9 +56,7 @@ def reopen(engine, directory, sql=""):
     if sql:
         with closing(sqlite3.connect(directory / database.FILE_NAME)) as db:
             db.executescript(sql)
-    return engine.change(
-        commands.Open(str(directory), commands.RetentionSettings(DAY_MS, 10**9, 0))
-    )
+    return engine.change(commands.Open(str(directory), commands.RetentionPolicy(DAY_MS, 10**9, 0)))
 
 
 def settle(engine, now_ms=0):

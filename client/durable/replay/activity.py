@@ -1,0 +1,84 @@
+"""Says whether a handler can make progress while some of its durable calls wait."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from timeball.client.durable.observed import branches, introspection
+from timeball.client.durable.observed.branches import HandlerTimer, Task
+from timeball.client.durable.observed.threads import Blocked, Threads
+from timeball.client.durable.replay.scopes import Scopes, passive_around
+from timeball.client.handlers.durable_methods import Scope
+from timeball.client.handlers.exits import is_observed
+
+
+class Parked(NamedTuple):
+    """An async call that waits. If it `is_held`, it waits for the replay, not for the cluster."""
+
+    names: Sequence[str]
+    task: Task
+    scope: Scope | None
+    thread: threading.Thread
+    is_held: bool = False
+
+
+class BranchActivity:
+    """A read-only view of one lease's waiting calls, which `Waits` keeps up to date."""
+
+    def __init__(
+        self, parked: dict[asyncio.Future[None], Parked], threads: Threads, scopes: Scopes
+    ) -> None:
+        self._parked = parked
+        self._threads = threads
+        self._scopes = scopes
+
+    def is_working(
+        self, loop: asyncio.AbstractEventLoop, roots: set[Task], callers: set[Task]
+    ) -> bool:
+        """Whether any branch can make progress. `callers` have made durable calls."""
+        if any(future.done() for future in self._parked):
+            return True
+        if not is_observed(loop) and introspection.has_other_timers(loop):
+            return True  # in a plain handler's own loop, any timer but ours may be a deadline
+        if self.are_threads_working():
+            return True
+        in_threads = [each.scope for each in self._threads.blocked.copy().values()]
+        family = branches.family_of(roots)
+        passive, nested = self._scopes.divide(family, self._waiting_scopes(), in_threads)
+        tasks = {each for each in nested if isinstance(each, asyncio.Task)}
+        tasks |= roots | callers | passive
+        # The thread of a passive task must not also excuse another task's call in an executor.
+        others = sum(self._scopes.branch_of(scope) not in passive for scope in in_threads)
+        return branches.is_working(tasks, self._parked, passive, others)
+
+    def is_working_within(self, timer: HandlerTimer, callers: set[Task]) -> bool:
+        """Whether a task in the block of a time limit can make progress."""
+        enclosed = {task for task in callers if branches.encloses(timer, task)}
+        return branches.is_working(enclosed | {timer.task}, self._parked)
+
+    def waiting_names(self) -> list[str]:
+        """Return the names of the calls that are parked or block a thread."""
+        return list({name: None for each in self._waiting() for name in each.names})
+
+    def are_threads_working(self, besides: Iterable[threading.Thread] = ()) -> bool:
+        """Whether a thread that is not in a durable wait can make progress."""
+        parked, blocked = self._parked.copy().values(), self._threads.blocked.copy()
+        waiting = {
+            threading.current_thread(),
+            *besides,
+            *blocked,
+            *(each.thread for each in parked),
+        }
+        if passive_around(scopes := self._waiting_scopes()):
+            _, nested = self._scopes.divide((), scopes)
+            return any(isinstance(x, threading.Thread) and x not in waiting for x in nested)
+        return self._threads.are_working(waiting, self._scopes.branches)
+
+    def _waiting(self) -> list[Parked | Blocked]:
+        return [*self._parked.copy().values(), *self._threads.blocked.copy().values()]
+
+    def _waiting_scopes(self) -> list[Scope | None]:
+        return [each.scope for each in self._waiting()]

@@ -1,0 +1,127 @@
+"""Cancels the replay of a cancelled execution at the point from which it can clean up."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import takewhile
+from typing import NoReturn
+
+from timeball.client.durable.observed.branches import Task
+from timeball.client.durable.observed.introspection import is_in_finally
+from timeball.client.durable.record.calls import DeadlineCall, DurableCall, Fields, ValueCall
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.replay.interruptions import is_interrupted
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.messages import CLEANUP_CHECKPOINT, digest_of
+
+_INTERRUPTED = "$interrupted"
+_SETTLE_S, _CATCH_UP_S = 1.0, 30.0
+"""How long after its latest call a clean-up's replay is cancelled although it may be working:
+once it has made the stored calls, and before that."""
+WHY = "the job was cancelled"
+
+
+class CleanupPoint:
+    """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
+
+    That is the first call that the cancellation has interrupted, or that has not been made before.
+    A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If
+    it is a wait that the cancellation has interrupted, it begins again under another name.
+    Each replay finds this point again. The fact `$cleanup` separates the calls before it from the
+    clean-up's own.
+    """
+
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, clock: Callable[[], float]
+    ) -> None:
+        self.is_due = context.cleaning_up
+        self.has_begun = False
+        """Whether the cancellation has been raised."""
+        self._context = context
+        self._table = table
+        self._allowed: set[str] = set()
+        self._clock, self._called_s = clock, clock()
+        earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
+        self.unmade = {name for name in earlier if name[0] != "$"}
+        """The calls from before the cancellation that this run has yet to make."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the replay has had its time to get to where it was cancelled."""
+        return self._clock() - self._called_s >= (_CATCH_UP_S if self.unmade else _SETTLE_S)
+
+    def begin(self) -> None:
+        """Record that the cancellation is raised."""
+        self.has_begun = True
+        self.unmade.clear()
+        self._table.add_value_fact(CLEANUP_CHECKPOINT, True)
+
+    def cancel_early(self, task: Task) -> None:
+        """Cancel a replay that is too slow, so that at least the blocks it is in clean up."""
+        if not (self.has_begun or self._allowed):
+            self._context.warn(
+                "the replay for the clean-up was too slow and was cancelled where it was, so the "
+                "`finally` blocks that it had not entered did not run. A replay repeats all work "
+                "outside checkpoints, also `asyncio.sleep`: use `run.sleep` and checkpoints, or "
+                "raise cleanup_timeout"
+            )
+            task.cancel(WHY)
+            self.begin()
+
+    def note_call(
+        self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]
+    ) -> None:
+        """Call this on the stack of the code that makes the call. It may rename the call."""
+        if not self.is_due:
+            return
+        self.unmade.discard(call.name)
+        self._called_s = self._clock()
+        if (stored := self._table.stored.get(call.name)) is None:
+            if self.allows_new(blocking):
+                self._allowed.add(call.name)
+        elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
+            call.name = f"$again-{digest_of(call.name)}"
+            self._allowed.add(call.name)
+
+    def allows_new(self, blocking: bool) -> bool:
+        """Whether the code on the stack may do what no earlier run has done."""
+        # `except Exception` catches the cancellation of a plain function, which must not go on.
+        is_unwinding = self.has_begun and (not blocking or sys.exception() is not None)
+        return not self.is_due or is_unwinding or self._is_in_finally()
+
+    def _is_in_finally(self) -> bool:
+        return is_in_finally(
+            lambda function: self._context.warn(
+                f"the source of {function!r} cannot be read, so a `finally` block that it "
+                "was in when it was cancelled does not finish; clean up in a context manager"
+            )
+        )
+
+    def stops(self, calls: Sequence[DurableCall]) -> bool:
+        """Whether a call, or the calls of one `first`, must end with the cancellation."""
+        if not self.is_due or isinstance(calls[0], DeadlineCall):
+            return False
+        return any(self._stops(call.name) for call in calls)
+
+    def _stops(self, name: str) -> bool:
+        stored = self._table.stored.get(name)
+        return name not in self._allowed if stored is None else is_interrupted(stored)
+
+    async def store_interrupted(
+        self, call: ValueCall, fields: Fields | None, blocking: bool
+    ) -> None:
+        """In the run before the clean-up, store what is left of a checkpoint that was running."""
+        with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
+            if not self._table.stored:  # the cluster resumes only an execution with a checkpoint
+                await self._table.write_value(_INTERRUPTED, call.name, blocking)
+            if (fields := fields or await call.outlast()) is not None:
+                await self._table.write(call, fields, blocking)
+
+    def raise_now(self, blocking: bool) -> NoReturn:
+        """Raise the cancellation in the caller alone."""
+        self.begin()
+        raise ExecutionCancelled(WHY) if blocking else asyncio.CancelledError(WHY)
