@@ -17,7 +17,7 @@ from uuid import UUID
 
 from msgspec import UNSET
 
-from timeball.client.definitions.sensitive import Masker
+from timeball.client.definitions.sensitive import Masker, as_key_part
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import (
     MAX_COST,
@@ -238,8 +238,7 @@ class Limit:
 
     def _key_text(self, value: object) -> str:
         if isinstance(value, tuple):
-            parts = [self._part(each).replace("%", "%25").replace("/", "%2F") for each in value]
-            text = "/".join(parts)
+            text = "/".join(as_key_part(self._part(each)) for each in value)
         else:
             text = self._part(value)
         encoded = text.encode(errors="surrogatepass")

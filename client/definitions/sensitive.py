@@ -11,6 +11,9 @@ import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from functools import cached_property
+from itertools import takewhile
+from operator import eq
 from typing import Any
 from urllib.parse import quote, quote_plus
 
@@ -23,6 +26,12 @@ _MIN_CHARS = 3
 """A shorter value is not looked for: it is in most texts by chance."""
 _LONG_CHARS = 6
 """A shorter value is masked only where it is a whole word."""
+_PART_CHARS = 40
+"""A shorter start or end of a value is masked only next to an ellipsis: many URLs start alike."""
+_ELLIPSES = ("...", "…")
+_FIELD_NAME = re.compile(r"[A-Za-z_ -]*\d{0,3}")
+"""A map's key that looks different, such as a mail address, is data."""
+_MAX_SEARCHED = 300
 _MAX_SHARED_INT = 256
 """Python has only one object for each integer up to this one."""
 _ODDS = 10_000
@@ -52,6 +61,11 @@ def masked_payload(payload: Any) -> Any:
     return {**payload, "args": hidden} if is_call(payload) else hidden
 
 
+def as_key_part(text: str) -> str:
+    """Escape an item of a tuple that is the key of a limit."""
+    return text.replace("%", "%25").replace("/", "%2F")
+
+
 class Masker:
     """Replaces the values of the arguments `names`, as they are commonly written, in text."""
 
@@ -64,24 +78,50 @@ class Masker:
             for name, value in each.items()
             if name in self.names
         ]
-        self._values = list(_scalars(values))
-        texts = {form for value in self._values for form in _spellings(str(value))}
-        self._texts = sorted(texts, key=lambda text: (-len(text), text))
+        keys: set[str] = set()
+        self._values = list(scalars_in(values, keys))
+        self._texts = {form for value in self._values for form in _spellings(value)}
+        keys = {key for key in keys if len(key) >= _LONG_CHARS and not _FIELD_NAME.fullmatch(key)}
+        self._masked = self._texts.union(*map(_spellings, keys))
 
     def mask(self, text: str, *, short: bool = True) -> str:
-        """Mask a text. Turn `short` off for one with line numbers or times."""
-        for secret in self._texts:
-            if secret in text:
-                if len(secret) >= _LONG_CHARS:
-                    text = text.replace(secret, MASK)
-                elif short:
-                    text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
-        return text
+        """Mask a text, also where it has only what a cut has left of a value.
+
+        Turn `short` off for a text with line numbers or times.
+        """
+        spans: list[tuple[int, int]] = []
+        for secret in self._masked:
+            if len(secret) < _LONG_CHARS:
+                spans += _as_word(secret, text) if short and secret in text else ()
+            elif secret[:_LONG_CHARS] in text or secret[-_LONG_CHARS:] in text:
+                spans += _starts(secret, text)
+                ends = _starts(secret[::-1], text[::-1])
+                spans += [(len(text) - end, len(text) - start) for start, end in ends]
+        parts, done = [], 0
+        for start, end in sorted(spans):
+            if start >= done:
+                parts += [text[done:start], MASK]
+            done = max(done, end)
+        return "".join([*parts, text[done:]]) if parts else text
 
     def is_in(self, text: str, *, is_cut: bool = False) -> bool:
         """Return whether a text has a whole value, or was cut after the start of one."""
         ends = tuple(text[at:] for at in range(len(text) - _LONG_CHARS + 1)) if is_cut else ()
-        return self.mask(text) != text or any(each.startswith(ends) for each in self._texts)
+        return any(_has(text, each) or each.startswith(ends) for each in self._texts)
+
+    def is_repeated_in(self, data: Any) -> bool:
+        """Return whether data has one of the values, alone or inside a string.
+
+        Only the longest are looked for inside strings, so that a call for each item of a large
+        argument does not take quadratic time.
+        """
+        texts = set(map(str, scalars_in(data)))
+        joined = "\0".join(texts)
+        return not texts.isdisjoint(self._texts) or any(_has(joined, x) for x in self._longest)
+
+    @cached_property
+    def _longest(self) -> list[str]:
+        return sorted(self._texts, key=lambda text: (-len(text), text))[:_MAX_SEARCHED]
 
     def has_number(self, number: float) -> bool:
         """Return whether a number was taken from the values, and does not just happen to equal one.
@@ -114,8 +154,29 @@ class Masker:
         return value
 
 
-def _scalars(values: list[Any]) -> Iterator[str | float]:
-    """Yield each string and number inside the values, which this consumes."""
+def _has(text: str, secret: str) -> bool:
+    return secret in text and (len(secret) >= _LONG_CHARS or bool(_as_word(secret, text)))
+
+
+def _as_word(secret: str, text: str) -> list[tuple[int, int]]:
+    return [x.span() for x in re.finditer(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", text)]
+
+
+def _starts(secret: str, text: str) -> Iterator[tuple[int, int]]:
+    """Yield the spans of a text that are the secret, or its start up to a cut."""
+    at, enough = 0, secret[:_PART_CHARS]
+    while (at := text.find(secret[:_LONG_CHARS], at)) >= 0:
+        has_enough = text.startswith(enough, at)
+        end = at + sum(takewhile(bool, map(eq, secret, text[at : at + len(secret)])))
+        # The first dot of an ellipsis may happen to continue the secret.
+        if has_enough or text.startswith(_ELLIPSES, end) or text.startswith(_ELLIPSES, end - 1):
+            yield at, end
+        at = end if end - at == len(secret) else max(at + 1, end - _PART_CHARS)
+
+
+def scalars_in(data: Any, keys: set[str] | None = None) -> Iterator[str | float]:
+    """Yield each string and number inside a value. Add the keys of its maps to `keys`."""
+    values = [data]
     seen: dict[int, object] = {}
     while values:
         value = values.pop()
@@ -129,6 +190,8 @@ def _scalars(values: list[Any]) -> Iterator[str | float]:
             yield value.decode("utf-8", "ignore")
         elif isinstance(value, Mapping):
             values += value.values()
+            if keys is not None:
+                keys.update(map(str, value))
         elif isinstance(value, list | tuple | set | frozenset):
             values += value
         elif isinstance(value, int | float):
@@ -139,13 +202,19 @@ def _scalars(values: list[Any]) -> Iterator[str | float]:
                 values.append(msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=vars))
 
 
-def _spellings(text: str) -> set[str]:
+def _spellings(value: str | float) -> set[str]:
+    text = str(value)
     if len(text) < _MIN_CHARS:
         return set()
+    if type(value) in (int, float):
+        return {text, f"{value:,}"}
     if text.isascii() and text.isalnum():
         return {text}
     encoded = text.encode("utf-8", "replace")
     forms = {text, repr(text)[1:-1], repr(encoded)[2:-1], json.dumps(text)[1:-1]}
+    forms |= {ascii(text)[1:-1], json.dumps(text, ensure_ascii=False)[1:-1]}
+    forms |= {repr(f'"{form}')[2:-1] for form in forms}  # inside a text that is quoted in turn
+    forms.add(as_key_part(text))
     forms |= {encoded.decode(), quote(encoded), quote(encoded, safe=""), quote_plus(encoded)}
     forms |= {line.strip() for line in text.splitlines()}  # a traceback may indent each line
     return {form for form in forms if len(form.strip()) >= _MIN_CHARS}

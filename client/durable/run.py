@@ -89,6 +89,7 @@ class DurableRun:
         self._call_runner.time_limits.raise_if_left_behind(_CALLS[method].kind)
         call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
+        warn_if_sensitive(self._context, "name", call.scoped_name, call.scoped_name)
         call.pinned_to = self._pinned_to
         if blocking or not COLLECTING.get():
             self._check_form(method, blocking)

@@ -2,6 +2,7 @@
 
 Every way to enqueue a task calls `prepare` or `aprepare`, in the caller's own thread and context.
 A job gets the headers of the running job, then those of its task's options, then the hooks'.
+An argument that repeats a sensitive one of the running job is marked as sensitive too.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from timeball.client.definitions.headers import (
     is_passed_on,
     is_reserved,
 )
+from timeball.client.definitions.sensitive import Masker
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.runtime.running import EXECUTION
@@ -82,8 +84,10 @@ def needs_preparing(*tasks: Any) -> bool:
         if task is not None and task._hooks.before_enqueue:
             return True
     running = EXECUTION.get(None)
-    payload = None if running is None else running.delivery.payload
-    return bool(PROPAGATORS) or (type(payload) is dict and "headers" in payload)
+    if running is None:
+        return bool(PROPAGATORS)
+    has_headers = type(payload := running.delivery.payload) is dict and "headers" in payload
+    return bool(PROPAGATORS) or has_headers or running.masker() is not None
 
 
 def prepare(calls: Iterable[OutgoingCall]) -> list[Any]:
@@ -129,6 +133,8 @@ class _Batch:
             propagate(self._context)
         self._inherited = _of_application(self._context)
         self._reserved = {k: v for k, v in self._context.items() if k not in self._inherited}
+        if running is not None and (masker := running.masker()) is not None:
+            calls = [_with_inherited_marks(call, masker) for call in calls]
         self._calls = [(call, self._outgoing(call)) for call in calls]
 
     def hooks(self) -> Iterator[tuple[Hook, OutgoingJob]]:
@@ -155,6 +161,15 @@ class _Batch:
         if isinstance(job.schedule, Recurring):  # each run is a trace of its own
             headers = {name: value for name, value in headers.items() if name not in TRACE_HEADERS}
         return ignoring_headers(replace(job, payload=replace(job.payload, headers=headers)))
+
+
+def _with_inherited_marks(call: OutgoingCall, masker: Masker) -> OutgoingCall:
+    if call.task is None:
+        return call
+    payload = call.job.payload
+    names = {name for name, value in payload.args.items() if masker.is_repeated_in(value)}
+    marked = replace(payload, sensitive=tuple(sorted(names.union(payload.sensitive))))
+    return call._replace(job=replace(call.job, payload=marked))
 
 
 def _of_application(headers: Mapping[str, str]) -> dict[str, str]:

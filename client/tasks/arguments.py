@@ -70,6 +70,8 @@ class Parameters:
                 self._named[name] = kind = ValueType.of(function, each.annotation, what)
                 field = (name, kind.kind if kind.needs_only_msgspec else Any)
                 fields.append(field + (() if each.default is each.empty else (UNSET,)))
+        named = self.signature.parameters.values()
+        self.defaults = {x.name: x.default for x in named if x.default is not x.empty}
         self.sensitive = sensitive_names(sensitive, f"task {task!r}")
         for name in self.sensitive:
             if not takes_argument(self.signature, name):
@@ -178,7 +180,8 @@ class Parameters:
         if self.sensitive:
             if re.split(r"[.\[]", field)[0] in self.sensitive:
                 detail = _GOT_VALUE.sub(f", got {MASK}", detail)
-            detail = Masker(self.sensitive, args).mask(detail)
+            masker = Masker(self.sensitive, args)
+            field, detail = masker.mask(field, short=False), masker.mask(detail)
         return f"{self._task}.{field}", detail
 
     def _define(self, left_out: frozenset[str]) -> type[msgspec.Struct]:

@@ -534,7 +534,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
         if self.sensitive:
-            mark_sensitive(context, self.sensitive, kwargs)
+            mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
@@ -548,7 +548,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
         if self.sensitive:
-            mark_sensitive(context, self.sensitive, kwargs)
+            mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(await function(**kwargs))
 
 

@@ -79,9 +79,7 @@ def limits_of_call(
 ) -> tuple[LimitUse, ...]:
     """Return the limits of a call. `later` names the arguments that are other steps' results."""
     limits = as_limits(limits)
-    named = parameters.signature.parameters.values()
-    defaults = {each.name: each.default for each in named if each.default is not each.empty}
-    arguments = {name: value for name, value in {**defaults, **sent}.items() if name not in later}
+    arguments = {k: v for k, v in {**parameters.defaults, **sent}.items() if k not in later}
     for limit in limits:
         for name in set(later).intersection(getattr(limit, "arguments", ())):
             raise TypeError(

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_o
 
 import msgspec
 
+from timeball.client.messages import clip
 from timeball.client.messages.validation import explain, one_of
 from timeball.client.values import codecs, pydantic_models
 from timeball.client.values.annotations import (
@@ -278,7 +279,7 @@ def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
         fitting.append(value)
     if not fitting:
         names = one_of(name for name, _ in decoders)
-        raise ValueError(f"expected {names} ({'; '.join(faults)[:300]})")
+        raise ValueError(f"expected {names} ({clip('; '.join(faults), 300)})")
     return fitting[0]
 
 

@@ -39,7 +39,8 @@ _warned: set[tuple[str, str]] = set()
 
 _SENSITIVE_MESSAGES = {
     "value": ("the value of checkpoint {!r}", "leave it out of what the function returns"),
-    "call": ("the child of call {!r}", "list that argument in the child's `sensitive`"),
+    "call": ("the child of call {!r}", "create it with task.step, which masks that argument"),
+    "name": ("the name {!r}", "name the call after something else"),
     "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
 }
 
@@ -104,9 +105,12 @@ def decode_value(kind: ValueType, stored: Any) -> Any:
 
 
 def warn_if_sensitive(
-    context: ExecutionContext, kind: Literal["value", "call", "restart"], name: str, stored: Any
+    context: ExecutionContext,
+    kind: Literal["value", "call", "name", "restart"],
+    name: str,
+    stored: Any,
 ) -> None:
-    """Warn if an encoded value, or for "call" the encoded job, repeats a sensitive argument.
+    """Warn if a name, an encoded value or the job of a "call" repeats a sensitive argument.
 
     A replay needs the value itself, so it cannot be masked as an error message is.
     """
@@ -115,7 +119,7 @@ def warn_if_sensitive(
         return
     if kind == "call":
         stored = arguments_in(masked_payload(msgspec.msgpack.decode(stored).get("payload")))
-    if repr(masker.mask_data(stored)) != repr(stored):
+    if masker.is_repeated_in(stored):
         _warned.add(key)
         what, remedy = _SENSITIVE_MESSAGES[kind]
         log.warning(

@@ -15,6 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
 from timeball.cluster.api.views.executions import rendered_size
@@ -207,13 +208,14 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
     job, payload = execution.job, marked_payload(call.services.state, execution)
     fields = msgspec.structs.asdict(render_execution(call, execution, now_ms))
     fields["summary"] = summarize(payload)
-    return messages.FoundExecution(
+    view = messages.FoundExecution(
         **fields,
         payload=render_value(masked_payload(payload), call.request.response_format),
         tags=job.options.tags,
         idempotency_key=job.idempotency_key or None,
         job_name=(job.recurrence and job.recurrence.name) or None,
     )
+    return without_repeats(view, payload, call.request.response_format)
 
 
 @endpoints.get(

@@ -18,8 +18,10 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.client.messages import FieldError, clip
+from timeball.cluster.api.encoding.masking import masked_texts
 from timeball.cluster.api.errors.problems import RETRY_MS, cluster_full
 from timeball.cluster.http.messages import Request
+from timeball.cluster.search.arguments import outline_of
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
@@ -232,7 +234,8 @@ def _immutable_fields(job: Job | None) -> Conflict:
     )
     if job is None:
         return Conflict(rule)
-    keys = f"{job.partition_key!r} and {job.options.concurrency_key!r}"
+    shown = masked_texts(outline_of(job.payload), [job.partition_key, job.options.concurrency_key])
+    keys = " and ".join(map(repr, shown))
     return conflict_at("queue", f"{rule}; job {job.id} is in {job.queue!r}, with {keys}")
 
 

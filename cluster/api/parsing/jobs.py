@@ -20,7 +20,7 @@ from timeball.cluster.api.parsing.job_options import (
     parse_options,
     weight_of_options,
 )
-from timeball.cluster.api.parsing.named_limits import parse_uses
+from timeball.cluster.api.parsing.named_limits import parse_uses, warnings_of_secrets
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
 from timeball.cluster.api.parsing.tasks import (
     TaskNamer,
@@ -246,6 +246,8 @@ class JobParser:
         weight = weight_of(job) if recurs else len(payload) + _OVERHEAD_BYTES + settings.weight
         may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
         warnings = warnings_for(spec, prefix) if may_warn else None
+        if (marked or stored is not value) and spec.limits:
+            warnings = [*(warnings or ()), *warnings_of_secrets(spec.limits, stored, prefix)]
         return ParsedJob(job, weight, recurs, plan.over, warnings)
 
     def _parse_settings(

@@ -8,9 +8,24 @@ from collections.abc import Sequence
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.encoding.masking import masked_texts
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.named_limits import MAX_COST, LimitKey, LimitUse, Uses
+
+
+def warnings_of_secrets(uses: Sequence[messages.LimitUse], call: object, prefix: str) -> list[str]:
+    """Warn of each use that shows a sensitive argument of a task's call.
+
+    Tasks refuse these themselves. If the node did, its upgrade would stop older clients.
+    """
+    texts = [f"{use.key} {use.cost}" for use in uses]
+    return [
+        f"{prefix}limits[{place}]: its key or cost shows a sensitive argument to all readers of the"
+        " limit; use the key's SHA-256 digest, or another cost"
+        for place, masked in enumerate(masked_texts(call, texts))
+        if masked != texts[place]
+    ]
 
 
 def parse_uses(

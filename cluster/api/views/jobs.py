@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from timeball.client import messages
+from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.views.executions import render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
@@ -88,7 +89,7 @@ def job_view(
     for execution in executions:
         name = execution_state(execution)
         counts[name] = counts.get(name, 0) + 1
-    return messages.JobView(
+    view = messages.JobView(
         **render_settings(call, job, options),
         job_id=str(job.id),
         state=job_state(job),
@@ -108,6 +109,7 @@ def job_view(
         summary=summarize(payload) if listed else "",
         suspended=sum(execution.suspended for execution in executions),
     )
+    return without_repeats(view, payload, form) if listed or masked else view
 
 
 def marked_call(call: ScopedCall, job: Job | NewJob) -> bytes:

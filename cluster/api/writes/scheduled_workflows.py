@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.encoding.masking import without_repeats
 from timeball.cluster.api.encoding.payloads import EMPTY, render_value
 from timeball.cluster.api.errors.rejections import conflict_at, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
@@ -109,8 +110,9 @@ def render_steps(
     steps, rendered = decode_steps(workflow.steps), {}
     for step in steps:
         job = step.job
-        payload = masked_call(marked_call(call, job)) if masked else marked_call(call, job)
-        rendered[step.name] = messages.NewStep(
+        marked = marked_call(call, job)
+        payload = masked_call(marked) if masked else marked
+        view = messages.NewStep(
             **render_settings(call, job, job.options or NO_OPTIONS),
             payload=None if payload == EMPTY else render_value(payload, form),
             schedule=messages.After(job.delay_ms) if job.delay_ms else None,
@@ -118,4 +120,5 @@ def render_steps(
             after=tuple(steps[parent].name for parent in step.after),
             when=_WHENS[step.when],
         )
+        rendered[step.name] = without_repeats(view, marked, form) if masked else view
     return rendered

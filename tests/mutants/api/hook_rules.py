@@ -85,4 +85,28 @@ RULES = (
         "pass",
         ["test_variables_and_source_are_sent_only_if_the_sdk_allows_it"],
     ),
+    Mutant(
+        "child-shows-secret",
+        "An argument that repeats a sensitive one of the running job is masked too.",
+        "client/hooks/enqueue.py::needs_preparing",
+        " or running.masker() is not None",
+        "",
+        ["test_job_of_a_task_masks_what_it_gets_of_a_sensitive_argument_or_its_default"],
+    ),
+    Mutant(
+        "cut-secret-unmasked",
+        "What a cut has left of a sensitive value is masked.",
+        "client/definitions/sensitive.py::_starts",
+        "secret[:_PART_CHARS]",
+        "secret",
+        ["test_values_are_found_as_programs_write_them"],
+    ),
+    Mutant(
+        "job-key-shows-secret",
+        "Lists mask a sensitive argument in the job's keys and tags.",
+        "cluster/api/encoding/masking.py::without_repeats",
+        "replace(view, **fields)",
+        "view",
+        ["test_keys_and_tags_that_repeat_the_value_are_masked_but_keep_working"],
+    ),
 )

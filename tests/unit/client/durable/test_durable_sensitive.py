@@ -2,7 +2,7 @@
 
 import pytest
 
-from timeball.client import current_execution, task
+from timeball.client import NewJob, current_execution, task
 from timeball.client.testing import ImmediateCluster
 
 CARD = "4111111111111111"
@@ -23,7 +23,12 @@ def in_value(run, card):
 
 
 def in_child(run, card):
-    run.sync.call("charge", open_child.step(card))
+    run.sync.call("charge", NewJob(payload=open_child.envelope(card)))
+
+
+def in_name(run, card):
+    with run.scope(card):
+        run.sync.checkpoint("charge", dict)
 
 
 def in_restart(run, card):
@@ -34,6 +39,7 @@ def in_restart(run, card):
 def nowhere(run, card):
     run.sync.checkpoint("charge", lambda number: number[-4:], card)
     run.sync.call("child", masked_child.step(card))
+    run.sync.call("heir", open_child.step(card))
 
 
 @pytest.mark.parametrize(
@@ -41,6 +47,7 @@ def nowhere(run, card):
     [
         (in_value, "the value of checkpoint 'charge'"),
         (in_child, "the child of call 'charge'"),
+        (in_name, "the name '***/charge'"),
         (in_restart, "the value of restart"),
         (nowhere, None),
     ],

@@ -8,9 +8,11 @@ import pytest
 from support.tasks import sensitive as pay
 from timeball.client import (
     App,
+    Conflict,
     Every,
     InvalidArguments,
     InvalidRequest,
+    Limit,
     Worker,
     Workflow,
     current_execution,
@@ -79,6 +81,42 @@ async def test_every_kind_of_job_is_masked_in_lists_and_whole_by_its_id(client):
         assert (await client.job(job.job_id)).payload["args"]["card"] == CARD
 
 
+@pytest.mark.parametrize("size", [0, 100_000], ids=["small payload", "large payload"])
+async def test_keys_and_tags_that_repeat_the_value_are_masked_but_keep_working(client, size):
+    payload = {"task": "t", "args": {"card": CARD, "file": "x" * size}, "sensitive": ["card"]}
+    job = {"payload": payload, "idempotency_key": f"pay {CARD}", "tags": [CARD, "eu"]}
+    first, again = await client.create(**job), await client.create(**job)
+    [listed] = [each async for each in client.jobs(tag=CARD)]
+    assert (listed.idempotency_key, listed.tags) == ("pay ***", ("***", "eu"))
+    assert again.job_id == first.job_id
+    assert (await client.job(first.job_id)).idempotency_key == f"pay {CARD}"
+
+
+async def test_conflict_does_not_quote_a_key_that_repeats_the_value(client):
+    job = {"schedule": Every(3_600_000), "payload": charge.envelope(7, CARD)}
+    await client.put_job("hourly", partition_key=CARD, **job)
+    with pytest.raises(Conflict, match=r"with '\*\*\*' and ''"):
+        await client.put_job("hourly", **job)
+
+
+async def test_job_made_by_hand_gets_a_warning_if_a_limit_shows_the_value(client):
+    limits = [Limit("a").key("eu"), Limit("b").key(CARD)]
+    (warning,) = (await client.create(payload=charge.envelope(7, CARD), limits=limits)).warnings
+    assert warning.startswith("limits[1]: its key or cost shows a sensitive argument")
+
+
+async def test_job_of_a_task_masks_what_it_gets_of_a_sensitive_argument_or_its_default(client):
+    unmarked = task(queue="pay")(charge.function)
+
+    @task(sensitive=["card"])
+    async def parent(card: str = CARD) -> None:
+        await unmarked.aenqueue(7, card)
+
+    async with Worker(client, tasks=[parent]):
+        await (await parent.submit(client)).result()
+    assert [job.payload["args"] async for job in client.jobs(task="charge")] == [MASKED]
+
+
 async def test_lists_keep_a_payload_that_is_no_task_call(client):
     payload = {"sensitive": ["email"], "email": "ann@example.com"}
     await client.create(payload=payload)
@@ -138,6 +176,13 @@ class Login:
     [
         (123, "cvv=123, order 51234", "cvv=***, order 51234"),
         (1, "attempt 1 of 3", "attempt 1 of 3"),
+        (73_519, "73,519 can never fit", "*** can never fit"),
+        ("sk-live-0123456789abcdef", "'sk-live-01...abcdef' sk-live…", "'***...***' ***…"),
+        ("k" + "0123456789" * 9, "got 'k" + "0123456789" * 5, "got '***"),
+        ("https://example.com/hook/T0", "https://example.com/up", "https://example.com/up"),
+        (["u" * 45 + "first", "u" * 45 + "2nd"], "u" * 45 + "2nd", "***"),
+        ("it's\\mine", repr(repr("it's\\mine")), "'\"***\"'"),
+        ({"ann@example.com": {"salary": 1}}, "ann@example.com: salary", "***: salary"),
         (True, "True", "True"),
         ({"a": ["hunter22"]}, "xhunter22x", "x***x"),
         ("p@ss wörd", "?p=p%40ss+w%C3%B6rd p@ss w\\u00f6rd", "?p=*** ***"),

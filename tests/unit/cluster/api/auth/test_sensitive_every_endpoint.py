@@ -1,0 +1,356 @@
+"""A sensitive argument is used in every option that can have it, and no endpoint shows it."""
+
+import asyncio
+import base64
+import functools
+import hashlib
+import inspect
+import logging
+import re
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+from urllib.parse import unquote
+
+import pydantic
+
+from support.archive.history_nodes import history_nodes  # noqa: F401
+from support.auth_nodes import ADMIN, HOURLY, read_stream, sample
+from support.raft_harness import virtual
+from timeball.client import (
+    App,
+    Debounce,
+    Every,
+    Limit,
+    RateLimit,
+    Retry,
+    Worker,
+    Workflow,
+    current_execution,
+)
+from timeball.client.agents.named_limits import ModelLimits
+from timeball.client.api.current import working_with
+from timeball.client.messages import Batch, NewTaskJob
+from timeball.client.tasks.options import CallOptions, TaskKeywords
+from timeball.cluster.api.routes import ENDPOINTS
+
+SECRET = {
+    "long": hashlib.shake_128().hexdigest(150),
+    "escaped": "wJalrXUtn/K7MDENGq+bPxRfiCY",
+    "number": 735_190_246,
+    "nested": {"keys": ["Zq8vLm3Tpw"]},
+}
+SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
+PATHS = ["secret.long", "secret.escaped", "secret.number"]
+
+app = App("shop", version="1", queue="pay", retry=Retry(max_attempts=1))
+rate = RateLimit(executions=10**9, per=SECOND)
+plain = app.limit("plain", rate_limit=rate)
+hashed = app.limit("hashed", rate_limit=rate, sensitive=True)
+
+
+def values_of(secret):
+    return [secret["long"], secret["escaped"], secret["number"], *secret["nested"]["keys"]]
+
+
+def texts(max_length):
+    return [f"of:{value}"[:max_length] for value in values_of(SECRET)]
+
+
+def limit_uses(limit, secret):
+    """By method of `Limit`, the ways to give it the secret."""
+    return {
+        "key": [limit.key(key) for value in values_of(secret) for key in (value, ("eu", value))],
+        "per": [*map(limit.per, PATHS), limit.per(lambda **all: tuple(values_of(all["secret"])))],
+        "cost": [
+            limit.cost(x) for x in (PATHS[2], secret["number"], lambda secret: secret["number"])
+        ],
+    }
+
+
+def all_limits(secret):
+    return [x for limit in (plain, hashed) for xs in limit_uses(limit, secret).values() for x in xs]
+
+
+OPTIONS = {
+    "limits": [[limit] for limit in all_limits(SECRET)],
+    "debounce": [Debounce(key, delay=SECOND, per=PATHS) for key in texts(200)],
+    "batch": [Batch(2, 0, key) for key in texts(255)],
+    "concurrency_key": texts(255),
+    "partition_key": texts(255),
+    "idempotency_key": texts(255),
+    "tags": [texts(64)],
+    "headers": [{"token": text} for text in texts(400)],
+}
+"""The values with which each option names the argument or repeats it."""
+IN_DECORATORS = "sensitive|per|args"
+NAMES_OF_CODE = "name|aliases|task|queue|requires|pin"
+WITHOUT_TEXT = (
+    "((soft_|cleanup_)?timeout|expires_after|deadline)(_ms)?|expires_at|delay|run_at|schedule|wait"
+    "|wait_for_worker|size|priority|retry|retry_on|idempotency|hold_key|pinned|run_in|check_result"
+)
+
+
+def test_every_option_is_covered_or_cannot_have_an_argument():
+    names = {*CallOptions.__annotations__, *TaskKeywords.__annotations__}
+    names.update(NewTaskJob.__struct_fields__)
+    for function in (app.task, app.batch, pay.with_options):
+        parameters = inspect.signature(function).parameters.values()
+        names.update(each.name for each in parameters if each.kind is each.KEYWORD_ONLY)
+    others = "|".join([IN_DECORATORS, NAMES_OF_CODE, WITHOUT_TEXT])
+    assert {name for name in names if not re.fullmatch(others, name)} == OPTIONS.keys()
+    methods = inspect.getmembers(Limit, inspect.isfunction)
+    chained = {n for n, f in methods if n[0] != "_" and f.__annotations__["return"] == "Limit"}
+    assert chained == limit_uses(plain, SECRET).keys()
+
+
+def decline(secret) -> None:
+    """Raise errors that escape the values, and that Python and pydantic have cut."""
+    try:
+        int(secret["long"])
+    finally:
+        pydantic.TypeAdapter(list[bool]).validate_python(values_of(secret))
+
+
+@app.task(name="pay", sensitive=["secret"])
+async def pay(secret: dict[str, Any], fails: bool = False) -> None:
+    if fails:
+        logging.getLogger("pay").warning("%r, %s", secret, f"{secret['number']:,}")
+        current_execution().warn(repr(all_limits(secret)))
+        decline(secret)
+
+
+@app.batch(size=2, per=["long", "escaped", "number"], sensitive=["secret"])
+async def pay_all(secret: list[dict[str, Any]]) -> None:
+    decline(secret[0])
+
+
+@app.task
+async def unmarked(value: Any) -> None:
+    current_execution().warn(str(value))
+
+
+async def respond():
+    return "text"
+
+
+@app.task(sensitive=["secret"])
+async def durable(secret: dict[str, Any]) -> None:
+    run = current_execution()
+    for number, limit in enumerate(all_limits(secret)):
+        with run.scope(str(number)):
+            with suppress(TypeError):
+                await run.acquire("quota", limit)
+            with suppress(TypeError, ValueError):
+                await (await run.acquire("estimate", limit.name)).settle(limit)
+            with suppress(TypeError):
+                await ModelLimits([limit]).checkpoint("model", respond, "small", len)
+    with suppress(ValueError):
+        await run.checkpoint("decline", async_decline, secret)
+    await (await run.receive_request("why")).reject(repr(secret))
+    run.write("x", "declined")
+    await run.sleep("later", DAY)
+
+
+async def async_decline(secret) -> None:
+    decline(secret)
+
+
+@app.task(sensitive=["secret"])
+async def parent(secret: dict[str, Any]) -> None:
+    run = current_execution()
+    await run.call("child", unmarked.step(secret))
+    await unmarked.aenqueue(f"Bearer {secret['escaped']}")
+    await Workflow(unmarked.step(secret["number"])).submit(run.client)
+    run.follow_up(unmarked.step(secret["nested"]))
+    run.add_steps(unmarked.step(secret["long"]))
+    for limit in all_limits(secret):
+        if limit.has_key:
+            with suppress(TypeError):
+                await run.hold_limit(limit, DAY)
+
+
+async def use_every_option(nodes, client):
+    """Use each in a job, a call by name, a workflow and both kinds of schedule, where allowed."""
+    steps = []
+    for name, value in [(option, x) for option, values in OPTIONS.items() for x in values]:
+        with suppress(TypeError):  # only the task's code can take a limit's value from a call
+            sent = [limit.use() for limit in value] if name == "limits" else value
+            body = {"args": {"secret": SECRET, "fails": True}, name: sent}
+            await nodes.ask(ADMIN, "POST", "/v1/tasks/pay/jobs", body)
+        try:
+            task = pay.with_options(**{name: value})
+            await task.submit(client, SECRET, fails=True)
+        except TypeError as error:
+            if "would show" not in str(error):
+                raise
+        else:
+            if name not in ("debounce", "idempotency_key"):
+                steps.append(task.step(SECRET))
+                with working_with(client):
+                    await task.aput_schedule(f"s{len(steps)}", Every(DAY), SECRET)
+    await Workflow(*steps).submit(client)
+    await client.put_job("flow", schedule=Every(DAY), steps=Workflow(*steps).steps)
+
+
+async def populate(nodes):
+    """Leave jobs with the secret in every state, and return the ids for `sample`."""
+    client = await nodes.ready()
+    rule = {"condition": {"kind": "job_died"}, "job": {}, "include_output": True}
+    await nodes.admin("PUT", "/v1/notification-rules/nightly", rule)
+    async with Worker(client, tasks=app):
+        await asyncio.sleep(1)
+        await use_every_option(nodes, client)
+        await pay_all.submit(client, SECRET)
+        waiting = await durable.submit(client, SECRET)
+        message = {"execution_id": waiting.execution_id, "name": "why", "message_id": "m"}
+        await nodes.admin("POST", "/v1/requests", message)
+        await nodes.admin("POST", "/v1/messages", message | {"name": "unread", "message_id": "n"})
+        await asyncio.sleep(10)
+        first = {"queue": "pay", "payload": pay.envelope(SECRET, fails=True), "retry": Retry(1)}
+        steps = {"a": first, "b": first | {"queue": "idle", "after": ["a"], "when": "always"}}
+        await nodes.admin("POST", "/v1/workflows", {"steps": steps})
+        await (await parent.submit(client, SECRET)).result()
+        await asyncio.sleep(2)
+    await pay.with_options(limits=[hashed.per(PATHS[0])]).submit(client, SECRET)  # it is held
+    job = {"queue": "pay", "payload": pay.envelope(SECRET), "tags": texts(64)}
+    named = await nodes.admin("PUT", "/v1/jobs/by-name/nightly", job | {"schedule": HOURLY})
+    bulk = await nodes.admin("POST", "/v1/bulk", {"action": "cancel", "filter": {"task": "none"}})
+    await nodes.create_key("nightly", "read")
+    return {
+        "job_id": named["job_id"],
+        "bulk_id": bulk["bulk_id"],
+        "name": "nightly",
+        "queue": "pay",
+        "limit": "plain",
+        "task": "pay",
+        "worker": "w",
+    }
+
+
+async def new_targets(nodes, request_id):
+    """Return a dead letter and a leased step with the secret, which a request may use up."""
+    job = {"queue": request_id, "payload": pay.envelope(SECRET), "retry": {"max_attempts": 1}}
+    job |= {"pin": "shop", "tags": texts(64), "partition_key": SECRET["escaped"]}
+    await nodes.admin("POST", "/v1/jobs", job)
+    workflow = await nodes.admin("POST", "/v1/workflows", {"steps": {"a": job}})
+    claim = {"queue": request_id, "worker": "w", "tags": ["version:shop@1"], "max_executions": 2}
+    claimed = await nodes.admin("POST", "/v1/claims", claim | {"request_id": request_id})
+    dead, leased = claimed["executions"]
+    await nodes.admin(
+        "POST", f"/v1/executions/{dead['execution_id']}/fail", {"token": dead["token"]}
+    )
+    hold = {name: leased[name] for name in ("execution_id", "token")}
+    sleep = {"name": "nap", "kind": "sleep", "delay_ms": 600_000}
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [hold | sleep]})
+    named = job | {"queue": "pay", "schedule": HOURLY}
+    named = await nodes.admin("PUT", f"/v1/jobs/by-name/{request_id}", named)
+    ids = {"job_id": named["job_id"], "workflow_id": workflow["workflow_id"]}
+    return hold | ids | {"dead": dead["execution_id"], "request_id": request_id}
+
+
+@functools.cache
+def pieces():
+    """Any 16 characters of a value contain one of these, also in Base64 or in hex."""
+    raw = [str(value).encode() for value in values_of(SECRET)]
+    encoded = [base64.b64encode(each[skip:]) for each in raw for skip in range(3)]
+    forms = [simplified(each) for each in (*raw, *encoded, *map(base64.b16encode, raw))]
+    return {form[at : at + 8] for form in forms for at in range(0, len(form) - 7, 8)}
+
+
+def simplified(body):
+    return re.sub(r"[\\/+,_ -]", "", unquote(unquote(body.decode("latin-1")))).lower()
+
+
+def leaks_in(body):
+    text = simplified(body)
+    return [text[max(at - 60, 0) : at + 20] for x in pieces() if (at := text.find(x)) >= 0][:2]
+
+
+UNMASKED = {"claimExecutions", "takeBackup", "previewTask"}
+"""Workers and backups need the values, and a preview returns the caller's own."""
+NEED_OTHER_NODES = {"addMember", "moveMember", "removeMember"}
+"""They know nothing of jobs, and only refuse here."""
+BODIES = {
+    "enqueueTask": {"args": {"secret": SECRET}},
+    "previewTask": {"args": {"secret": SECRET}},
+    "createApiKey": {"name": "new", "roles": ["read"]},
+    "transferLeadership": {"name": "a"},
+}
+QUERIES = {"searchExecutions": "state=any&"}
+USES_UP_JOBS = "(job|workflow)_id|executions|dead|claims|messages|requests|move"
+
+
+async def all_objects(nodes):
+    """By path, the values of its parameter."""
+    found = await nodes.admin("GET", "/v1/history/executions?state=any&limit=1000")
+    executions = [each["execution_id"] for each in found["executions"]]
+    assert {nodes.in_memory(each) for each in executions} == {True, False}
+    assert "notifications" in {each["queue"] for each in found["executions"]}
+    jobs = (await nodes.admin("GET", "/v1/jobs?limit=1000"))["jobs"] + found["executions"]
+    workflows = (await nodes.admin("GET", "/v1/workflows"))["workflows"]
+    return {
+        "{execution_id}": ("execution_id", executions),
+        "{job_id}": ("job_id", {each["job_id"] for each in jobs}),
+        "{workflow_id}": ("workflow_id", [each["workflow_id"] for each in workflows]),
+        "limits/{name}": ("limit", ["plain", "hashed"]),
+        "by-name/{name}": ("name", ["nightly", "flow"]),
+        "nodes/{name}": ("name", ["a"]),
+    }
+
+
+async def requests_to(nodes, endpoint, ids, objects):
+    """A read is made for every object of its kind, and a write for new ones."""
+    if endpoint.method != "GET":
+        if re.search(USES_UP_JOBS, endpoint.path):
+            ids = ids | await new_targets(nodes, endpoint.id)
+        if endpoint.id == "retryWorkflow":
+            await nodes.admin("POST", f"/v1/workflows/{ids['workflow_id']}/cancel")
+            await nodes.admin(
+                "POST", f"/v1/executions/{ids['execution_id']}/fail", {"token": ids["token"]}
+            )
+        if endpoint.id == "claimExecutions":
+            await pay.with_options(priority=9).submit(nodes.client(), SECRET)
+        method, target, body = sample(endpoint, ids)
+        return [(method, target, BODIES.get(endpoint.id, body))]
+    name, values = next((v for k, v in objects.items() if k in endpoint.path), ("", [""]))
+    targets = [sample(endpoint, ids | {name: value})[1] for value in values]
+    if "limit" in {each.name for each in endpoint.all_parameters()}:
+        targets += [f"{x}?{QUERIES.get(endpoint.id, '')}limit=1000" for x in targets if not name]
+    return [("GET", target, None) for target in targets]
+
+
+def has_data(endpoint, reply, body):
+    """A page must have items."""
+    if endpoint.method == "GET" and isinstance(reply.body, dict) and endpoint.id[:3] != "get":
+        return reply.status == 200 and any(x for x in reply.body.values() if isinstance(x, list))
+    return reply.status < 300 and bool(body)
+
+
+@virtual
+async def test_no_masked_response_shows_a_sensitive_argument(history_nodes, caplog):  # noqa: F811
+    nodes = history_nodes(keep=20)
+    ids = await populate(nodes) | await new_targets(nodes, "first")
+    cancelled = await new_targets(nodes, "cancelled")
+    await nodes.admin("POST", f"/v1/workflows/{cancelled['workflow_id']}/cancel")
+    objects = await all_objects(nodes)
+    leaks, empty = {}, {}
+    reads = [each for each in ENDPOINTS if each.method == "GET"]
+    logs = [each for each in reads if each.id in ("listAudit", "followEvents")]
+    writes = sorted((x for x in ENDPOINTS if x not in reads), key=lambda x: x.method == "DELETE")
+    for endpoint in (*reads, *writes, *logs):
+        bodies, responded = [], False
+        for request in await requests_to(nodes, endpoint, ids, objects):
+            reply = await nodes.ask(ADMIN, *request, prefer="sensitive=masked")
+            bodies.append(
+                await read_stream(reply) if reply.response.stream else reply.response.body
+            )
+            responded |= has_data(endpoint, reply, bodies[-1])
+        if found := leaks_in(b"\n".join(bodies)):
+            leaks[endpoint.id] = found
+        if not responded:
+            empty[endpoint.id] = bodies[0][:250]
+
+    assert leaks.keys() == UNMASKED, leaks
+    assert empty.keys() == NEED_OTHER_NODES, empty
+    assert leaks_in(caplog.text.encode()) == []
