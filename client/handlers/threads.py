@@ -81,6 +81,23 @@ class _PoolFuture(Future[Any]):
             self.work.read_tick = next(TICKS)
         return error
 
+    def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
+        if getattr(fn, "__module__", None) == asyncio.wrap_future.__module__:
+            fn = functools.partial(_copy_outcome_later, fn)
+        super().add_done_callback(fn)
+
+
+def _copy_outcome_later(copy: Callable[[Future[Any]], object], future: Future[Any]) -> None:
+    """Let asyncio copy an outcome to its own future only after the running task has yielded.
+
+    That copy counts as reading the error. If the work ends quickly, Python 3.13 and later copy
+    inside `run_in_executor`, so the next work would count as a reaction to the error.
+    """
+    if (loop := current_loop()) is None:
+        copy(future)
+    else:
+        loop.call_soon(copy, future)
+
 
 @functools.cache
 def observe_threads() -> None:

@@ -59,6 +59,14 @@ RULES = (
         ["test_a_caught_error_is_stored_before_later_work_of_a_pool"],
     ),
     Mutant(
+        "quick-error-of-a-pool-counts-as-read",
+        "An async task has not read the error of a pool's work before it has yielded.",
+        "client/handlers/threads.py::_copy_outcome_later",
+        "loop.call_soon(copy, future)",
+        "future.exception(), copy(future)",  # as `copy` alone does from Python 3.13
+        ["test_an_uncaught_error_in_the_threads_of_an_async_task_is_retried"],
+    ),
+    Mutant(
         "handover-hides-an-error",
         "A stopping worker does not suspend a run that is handling an error.",
         f"{CALL_RUNNER}._should_hand_over",

@@ -1,7 +1,7 @@
 """The functions that a durable task submits to a thread pool are its branches."""
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -85,12 +85,43 @@ async def test_an_uncaught_error_in_a_pool_is_retried(threads):
     assert sorted(calls) == [0, 0, 1, 2, 3]
 
 
-async def test_an_uncaught_error_in_the_threads_of_an_async_task_is_retried():
+class FastPool(ThreadPoolExecutor):
+    """Its first function fails before `submit` returns, as any short one may."""
+
+    is_used = False
+
+    def submit(self, *args):
+        future = super().submit(*args)
+        if not self.is_used and current_execution().attempt == 1:  # a success needs the loop
+            self.is_used = True
+            wait([future])
+        return future
+
+
+@pytest.mark.parametrize("pool_type", [ThreadPoolExecutor, FastPool])
+async def test_an_error_that_an_async_task_catches_is_stored_before_later_work(pool_type):
+    fetch, calls = failing_once()
+
+    async def body(run):
+        with pool_type(1) as pool:
+            in_pool = partial(asyncio.get_running_loop().run_in_executor, pool, run.sync.checkpoint)
+            with suppress(ConnectionError):
+                await in_pool("fetch", fetch, 0)
+            await in_pool("undo", fetch, 1)
+        if run.attempt == 1:
+            raise TimeoutError
+
+    await result_of(body)
+    assert calls == [0, 1]
+
+
+@pytest.mark.parametrize("pool_type", [ThreadPoolExecutor, FastPool])
+async def test_an_uncaught_error_in_the_threads_of_an_async_task_is_retried(pool_type):
     fetch, _ = failing_once()
 
     async def body(run):
         loop = asyncio.get_running_loop()
-        with ThreadPoolExecutor(1) as pool:
+        with pool_type(1) as pool:
             calls = [(run.sync.checkpoint, f"fetch {item}", fetch, item) for item in range(3)]
             futures = [loop.run_in_executor(pool, *call) for call in calls]
             await asyncio.wait(futures)
