@@ -14,6 +14,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+if __name__ == "__main__":
+    gc.disable()  # collections would take a sixth of the time of the imports
+
 import click
 import uvloop
 from msgspec.structs import replace
@@ -40,9 +43,6 @@ from timeball.cluster.server.exit_codes import (
 )
 from timeball.cluster.server.node import Node
 from timeball.cluster.state.machine import StateMachine
-
-if __name__ == "__main__":
-    gc.disable()  # collections would take a sixth of the time of the imports
 
 _log = logging.getLogger("timeball")
 
