@@ -32,6 +32,9 @@ class _Lasting(sqlite3.Connection):
     def close(self) -> None:
         self.rollback()
 
+    def __del__(self) -> None:
+        super().close()
+
 
 class SimArchive:
     """One host's archive, and what it is obliged to have."""
@@ -63,7 +66,9 @@ class SimArchive:
         self.owed, self._db, self._stored_index = set(), None, 0
 
     def connect(self, path: str) -> sqlite3.Connection:
-        self._db = self._db or sqlite3.connect(path, isolation_level=None, factory=_Lasting)
+        self._db = self._db or sqlite3.connect(
+            path, isolation_level=None, check_same_thread=False, factory=_Lasting
+        )
         return self._db
 
     def replied(self, reply: Reply, took_s: float) -> None:

@@ -76,7 +76,7 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
     jobs = min(asked.jobs, len(chosen))
     alone = len(chosen) == 1
     checked: dict[str, Counter[str]] = defaultdict(Counter)
-    with multiprocessing.Pool(jobs, _settle) as pool:
+    with multiprocessing.get_context("fork").Pool(jobs, _settle) as pool:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
             checked["workflows"].update(outcome.workflows)
             checked["history"].update(outcome.history)

@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 import traceback
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -88,8 +89,8 @@ def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop, monkey
         Outbox(shop.connection)
     with pytest.raises(TypeError, match="expected Outbox"):
         App("shop", outbox="shop.db")
-    with pytest.raises(ValueError, match="in-memory"):
-        shop.send.using(sqlite3.connect(":memory:")).enqueue(1)
+    with closing(sqlite3.connect(":memory:")) as db, pytest.raises(ValueError, match="in-memory"):
+        shop.send.using(db).enqueue(1)
 
 
 def test_enqueue_runs_middleware_and_warns_of_a_missing_relay_without_a_cluster(shop, caplog):
@@ -308,7 +309,7 @@ def test_immediate_cluster_runs_a_relayed_job_inline(tmp_path):
     def note(number: int) -> None:
         ran.append(number)
 
-    with ImmediateCluster() as cluster, sqlite3.connect(tmp_path / "db") as connection:
+    with ImmediateCluster() as cluster, closing(sqlite3.connect(tmp_path / "db")) as connection:
         note.using(connection).enqueue(7)
         connection.commit()
         outbox.relay()
