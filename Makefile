@@ -51,7 +51,7 @@ FIRST ?= 0
 
 .PHONY: demo wheel core core-0 core-1 check precheck lint types layers docs format \
 	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
-	test-background test-stalls test-fast test-lowest test-newest fuzz simulate chaos timetables mutants \
+	test-background test-stalls test-fast test-lowest test-oldest fuzz simulate chaos timetables mutants \
 	cost setup chromium system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -134,26 +134,28 @@ test-lowest: core-0
 	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
 	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) -m "not slow"
 
-# Quick tests of the client and the node on the newest supported Python, which micromamba installs.
-# Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
-NEWEST := build/newest
-NEWEST_CLIENT_TESTS := api tasks workflows new_syntax.py \
-	$(addprefix durable/test_,durable_branches.py races.py scopes.py) \
+# Tests of the client and the node on the oldest supported Python, which micromamba installs.
+# Without micromamba, put python3.11 on PATH or set OLDEST_PYTHON to its path.
+OLDEST_PYTHON ?= $$($(PYTHON) tests/support/programs.py python3.11)
+OLDEST := build/oldest
+OLDEST_CLIENT_TESTS := api durable tasks workflows \
 	$(addprefix worker/test_worker,.py _isolation.py _own_tasks.py _timeouts.py)
-NEWEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
+OLDEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)
-NEWEST_TESTS ?= $(addprefix tests/unit/client/,$(NEWEST_CLIENT_TESTS)) \
-	$(addprefix tests/unit/cluster/,$(NEWEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
-NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
-	anyio django hypothesis numpy 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
-test-newest: $(NEWEST)/.installed
-	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)
+OLDEST_TESTS ?= $(addprefix tests/unit/client/,$(OLDEST_CLIENT_TESTS)) \
+	$(addprefix tests/unit/cluster/,$(OLDEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
+OLDEST_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
+	anyio django httpx2 hypothesis numpy 'psycopg[binary]' requests \
+	pytest pytest-asyncio pytest-timeout pytest-xdist
+# Durable tasks depend on the internals of asyncio, so their slow tests run too.
+test-oldest: $(OLDEST)/.installed
+	$(OLDEST)/bin/python -m pytest $(PARALLEL) -m "durable or not slow" $(OLDEST_TESTS)
 
 # After the main environment, because both installations write timeball.egg-info.
-$(NEWEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
-	rm -rf $(NEWEST)
-	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv --without-pip $(NEWEST)
-	$(call install_fast,$(NEWEST)/bin/python,$(NEWEST_REQUIREMENTS))
+$(OLDEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
+	rm -rf $(OLDEST)
+	python="$(OLDEST_PYTHON)" && "$$python" -m venv --without-pip $(OLDEST)
+	$(call install_fast,$(OLDEST)/bin/python,$(OLDEST_REQUIREMENTS))
 	touch $@
 
 # What CI runs.
@@ -162,7 +164,7 @@ check:
 
 # What is no phase of the suite. The core is built meanwhile, but the checkout does not use it yet.
 precheck:
-	$(MAKE) $(TOGETHER) $(if $(filter core-1,$(FAST_CORE)),$(BUILT_STAMP)) setup test-newest types lint layers docs
+	$(MAKE) $(TOGETHER) $(if $(filter core-1,$(FAST_CORE)),$(BUILT_STAMP)) setup test-oldest types lint layers docs
 
 lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
@@ -220,9 +222,10 @@ record-release: $(TOOLS) core-0
 	$(SCRIPT) tests/compatibility/record_release.py
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
+# The oldest Python limits the versions. tests/project/test_distribution.py checks the others.
 pins:
 	rm -rf build/pins
-	$(PYTHON) -m venv build/pins
+	"$(OLDEST_PYTHON)" -m venv build/pins
 	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]' uv
 	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball > constraints.txt
 

@@ -19,7 +19,7 @@ from support import patient_nodes, phases
 from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 
-pytest_plugins = ["support.fixtures"]
+pytest_plugins = ["support.fixtures", "support.forked_nodes"]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
     pytest_plugins.append("schemathesis.pytest.plugin")
 
@@ -75,6 +75,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_real = phase in phases.WITH_REAL_PROCESSES
         if is_real or name.startswith(SLOW) or item.get_closest_marker("compiles"):
             item.add_marker("slow")
+        if name.startswith("unit/client/durable/"):
+            item.add_marker("durable")
         (kept if wanted in (None, phase) else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = _in_order_of_files(kept) if wanted in phases.WITH_REAL_PROCESSES else kept

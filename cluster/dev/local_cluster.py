@@ -18,7 +18,7 @@ import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, BinaryIO, Self
 
 import aiohttp
 import msgspec
@@ -40,6 +40,8 @@ LEVEL_S = 10.0
 POLL_S = 0.02
 ADMIN_KEY_FILE = "admin.key"
 PORTS = range(12_000, 32_000)
+NODE_COMMAND = ("timeball.cluster.cli.server", "server")
+"""The module that a node's process runs, and its first argument."""
 
 _views = msgspec.json.Decoder(ClusterView)
 
@@ -275,16 +277,20 @@ class LocalCluster:
     async def start_node(self, name: str) -> None:
         """Start one node without waiting for it."""
         assert not self.running(name), f"node {name} runs already"
+        options = ("--config", str(self.config_of(name)), "--node", name, *self._server_options)
         with self.log_path(name).open("ab") as log:
-            self._processes[name] = await asyncio.create_subprocess_exec(
-                *self.launcher,
-                *(sys.executable, "-P", "-m", "timeball.cluster.cli.server", "server"),
-                *("--config", str(self.config_of(name)), "--node", name, *self._server_options),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+            self._processes[name] = await self._start_process(options, log)
+
+    async def _start_process(
+        self, options: Sequence[str], log: BinaryIO
+    ) -> asyncio.subprocess.Process:
+        return await asyncio.create_subprocess_exec(
+            *(*self.launcher, sys.executable, "-P", "-m", *NODE_COMMAND, *options),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
 
     def signal(self, name: str, number: signal.Signals) -> None:
         """Send a running node a signal."""

@@ -15,6 +15,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+from packaging.utils import canonicalize_name
 from playwright.async_api import expect
 
 from support.building import ROOT, UV, clean_variables, copy_sources, install, run
@@ -62,6 +63,7 @@ def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         tmp_path_factory.mktemp("clean"),
         f"{built}[django,langgraph,openai-agents,otel,pydantic-ai,sentry,server]",
         *("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"),  # for the plugin and the adapters
+        "django-tasks",  # the pinned Django is 5.2, also where the extra expects Django 6
     )
 
 
@@ -112,6 +114,19 @@ def test_dependencies_of_a_node_need_no_compiler(machine: str, tmp_path: Path) -
     done = run(UV, "pip", "compile", *wheels, *pinned, "node.in", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert all(file.suffix != ".so" for file in metadata.files("pysyncobj"))
+
+
+def pins_in(text: str) -> set[tuple[str, str]]:
+    pins = re.findall(r"(?m)^(\S+)==(\S+)", text)
+    return {(canonicalize_name(name), version) for name, version in pins}
+
+
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+def test_constraints_pin_every_dependency_on_each_supported_python(python: str) -> None:
+    options = ("--extra", "dev", "--constraint", "constraints.txt", "--python-version", python)
+    done = run(UV, "pip", "compile", *options, "pyproject.toml", cwd=ROOT)
+    assert pins_in(done.stdout), done.stderr
+    assert pins_in(done.stdout) - pins_in((ROOT / "constraints.txt").read_text()) == set()
 
 
 def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Installs the external programs that slow tests run, pinned, under build/programs.
 
-`make programs` installs all of them, and `program` installs a missing one on first use. Nothing
+`make programs` installs them, and `program` installs a missing one on first use. Nothing
 outside build/ is changed, and no privileges are needed. If a package cannot be installed, a program
 of the same name on PATH is used.
 """
@@ -41,12 +41,14 @@ PROGRAMS = {
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "weed": (Package("conda-forge", "seaweedfs", "4.18"), "bin/weed"),  # an S3 server
     "oauth2-proxy": (Package("conda-forge", "oauth2-proxy", "7.15.1"), "bin/oauth2-proxy"),
-    "python3.11": (Package("conda-forge", "python", "3.11.17"), "bin/python3.11"),  # .ci/run
+    "python3.11": (Package("conda-forge", "python", "3.11.17"), "bin/python3.11"),  # test-oldest
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
     "python3.13": (Package("conda-forge", "python", "3.13.16"), "bin/python3.13"),
-    "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # test-newest
+    "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # .ci/run
 }
 """Each program's package, and its path in the package."""
+ON_REQUEST = ("python3.13",)
+"""No test runs these, so `make programs` leaves them out."""
 
 
 class NotInstallable(Exception):
@@ -123,7 +125,7 @@ def _run(*command: str) -> str:
 
 if __name__ == "__main__":
     try:
-        for each in sys.argv[1:] or PROGRAMS:
+        for each in sys.argv[1:] or [name for name in PROGRAMS if name not in ON_REQUEST]:
             print(program(each))
     except NotInstallable as error:
         sys.exit(str(error))

@@ -23,6 +23,7 @@ LIMIT_S = 110
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
+@pytest.mark.real_commands  # forked nodes share a hash seed, which could hide a divergence
 @pytest.mark.usefixtures("real_timeouts")
 def test_short_chaos_run_finds_no_violation(tmp_path: Path) -> None:
     faults = "kill_leader,isolate_leader,power_off,one_way_link,cut_clients,stop_leader"

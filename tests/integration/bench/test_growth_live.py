@@ -4,6 +4,7 @@ import asyncio
 import shutil
 
 import aiohttp
+import pytest
 
 from timeball.bench.growth.capacity import fill
 from timeball.bench.growth.trial import measure
@@ -50,6 +51,7 @@ async def test_counters_never_decrease_across_restarts_and_a_disk_replacement(tm
         assert await first_total("c") == 20
 
 
+@pytest.mark.real_commands
 async def test_nodes_filled_with_step_results_restart_after_a_kill_and_drain():
     filled = await fill("workflow-results", memory_mib=320)
     assert (filled.lost, "memory budget" in filled.refusal) == (0, True)

@@ -11,6 +11,7 @@ from timeball.bench import hangups
 from timeball.bench.cli import bench
 
 
+@pytest.mark.real_commands
 def test_pollers_that_disconnect_every_second_leave_no_leases_or_waiters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -16,6 +16,7 @@ from timeball.client import After, Client, Every
 from timeball.client.cli import main
 from timeball.cluster.dev.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.real_commands  # `SHIFTED_CLOCK` reads the command line
 WEEK_MS = 7 * 86_400_000
 DECADE_S = 3_650 * 86_400
 SHIFTED_CLOCK = """

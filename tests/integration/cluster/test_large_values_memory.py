@@ -70,6 +70,7 @@ async def check_archived_result(cluster, execution_id, result):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.real_commands
 async def test_nodes_of_512_mib_stay_within_their_memory_under_large_values(tmp_path):
     rng = random.Random(1)
 

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 
+import pytest
 from click.testing import CliRunner
 
 from timeball.client import Client
@@ -20,6 +21,7 @@ async def create_batch(cluster, queue, count, payload=None):
     return sum(one["status"] == "created" for one in results), results[-1].get("problem")
 
 
+@pytest.mark.real_commands
 async def test_a_node_with_little_memory_refuses_large_jobs_and_restarts(tmp_path, monkeypatch):
     limited = tmp_path / "python"
     limited.write_text(f'#!/bin/sh\nulimit -v {400 * 1024}\nexec "{sys.executable}" "$@"\n')

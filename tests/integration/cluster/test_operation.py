@@ -339,6 +339,7 @@ async def test_workers_keep_their_leases_through_a_quorum_outage(
         assert await metric(session, serving, "timeball_expired_total") == 0
 
 
+@pytest.mark.real_commands
 async def test_node_older_than_its_data_exits_with_code_4_and_the_reason(
     tmp_path: Path,
 ) -> None:

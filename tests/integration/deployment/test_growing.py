@@ -14,7 +14,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 from timeball.cluster.health.roster import JoinMarker
 from timeball.cluster.server.exit_codes import EXIT_REMOVED
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.real_commands]
 
 
 def connect(cluster):

@@ -16,7 +16,7 @@ from timeball.client import After, Client
 from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.real_commands]
 
 GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "web-ui.md"
 MAX_WAIT_S = 60
