@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import random
 import time
+import uuid
 from urllib.parse import urlencode
 
 import jwt
@@ -17,7 +19,17 @@ GROUPS = {
     "on-call@example.com": ["billing-on-call"],
     "admin@example.com": ["platform"],
     "guest@example.com": ["visitors"],
+    "in-200-groups@example.com": [
+        *(str(uuid.UUID(bytes=random.Random(seed).randbytes(16))) for seed in range(199)),
+        "platform",
+    ],
 }
+OVERAGE = {
+    "groups": None,
+    "_claim_names": {"groups": "src1"},
+    "_claim_sources": {"src1": {"endpoint": "http://127.0.0.1/getMemberObjects"}},
+}
+"""What Entra sends instead of more than 200 groups."""
 GRANTS = """
 [[auth.sso.grants]]
 groups = ["staff"]
@@ -35,6 +47,8 @@ role = "admin"
 class Provider:
     def __init__(self, issuer="https://id.example.com", algorithm="ES256", key_id="first"):
         self.issuer, self.algorithm, self.key_id = issuer, algorithm, key_id
+        self.changes = {}
+        """By user: claims that differ in the tokens which `application` issues from now on."""
         if algorithm == "RS256":
             self.key = rsa.generate_private_key(65_537, 2_048)
         else:
@@ -62,7 +76,8 @@ class Provider:
         return jwt.encode(claims, self.key, self.algorithm, {"kid": self.key_id})
 
     def application(self):
-        """Signs in the user that the form names. The authorization code is that name."""
+        """Signs in the user that the form names, which is also the code and the refresh token."""
+        scopes = {}
 
         async def discovery(_):
             paths = {"authorization_endpoint": "login", "token_endpoint": "token", "jwks_uri": "k"}
@@ -78,11 +93,20 @@ class Provider:
                 form = '<form method="post"><input name="who" aria-label="User"></form>'
                 return web.Response(text=form, content_type="text/html")
             answer = {"code": (await request.post())["who"], "state": request.query["state"]}
+            scopes[answer["code"]] = request.query["scope"].split()
             raise web.HTTPSeeOther(f"{request.query['redirect_uri']}?{urlencode(answer)}")
 
         async def token(request):
-            issued = self.token((await request.post())["code"], exp=int(time.time()) + 3_600)
-            body = {"id_token": issued, "access_token": "a", "token_type": "Bearer"}
+            form = await request.post()
+            who = form.get("code") or form["refresh_token"]
+            claims = {"exp": int(time.time()) + 3_600, **self.changes.get(who, {})}
+            body = {
+                "id_token": self.token(who, **claims),
+                "access_token": self.token(who, aud="account", **claims),
+                "token_type": "Bearer",
+            }
+            if "offline_access" in scopes[who]:
+                body["refresh_token"] = who
             return web.json_response({**body, "expires_in": 3_600})
 
         application = web.Application()

@@ -7,6 +7,7 @@ token, and the leader verifies it again. Each token is verified once per set of 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -19,7 +20,7 @@ from timeball.client.messages import clip
 from timeball.cluster.api.auth.origins import is_from_own_page
 from timeball.cluster.api.auth.people import Person
 from timeball.cluster.api.auth.permissions import Permission
-from timeball.cluster.api.auth.signing_keys import SigningKeys
+from timeball.cluster.api.auth.signing_keys import MIN_RSA_BITS, SigningKey, SigningKeys
 from timeball.cluster.api.encoding.handler_results import AUTHORIZATION
 from timeball.cluster.config.schema import Grant, SingleSignOn
 from timeball.cluster.http.messages import Request
@@ -30,6 +31,12 @@ CLOCK_SKEW_S = 60
 """How far the issuer's clock may be ahead. Expiry has no such allowance."""
 _CLIENT_CLAIMS = ("azp", "client_id", "appid", "cid")
 """Where OpenID Connect, RFC 9068, Entra v1 and Okta name the client that received a token."""
+_VERIFIED_CLAIMS = ("email_verified", "xms_edov", "gcip.email_verified")
+"""Where OpenID Connect, Entra and Google IAP say whether the person owns their email address."""
+_OVERAGE = (
+    "The sign-on token lists no groups, because there are too many (Entra's group overage, above"
+    " 200): have the issuer send only the groups assigned to this application, or use app roles"
+)
 _MISMATCH = "sign in through this cluster's proxy, or correct auth.sso.{}"
 
 
@@ -43,8 +50,9 @@ class _Session(NamedTuple):
 
     name: str
     grants: tuple[Grant, ...]
+    has_overage: bool
     validity: _Validity
-    verified_with: tuple[jwt.PyJWK, ...]
+    verified_with: tuple[SigningKey, ...]
 
 
 class SignOn:
@@ -70,7 +78,13 @@ class SignOn:
                 "a signed-in browser may send requests only from this cluster's own pages, and the"
                 " proxy must pass on its Origin header; other pages need an API key"
             )
-        return Person(session.name, session.grants, permission, partial(self._revalidate, token))
+        revalidate = partial(self._revalidate, token)
+        try:
+            return Person(session.name, session.grants, permission, revalidate)
+        except PermissionDenied as error:
+            if session.has_overage:
+                raise PermissionDenied(f"{error.detail}. {_OVERAGE}") from None
+            raise
 
     def _revalidate(self, token: str) -> None:
         self._valid_session(token)
@@ -106,8 +120,7 @@ class SignOn:
         name = _claim(claims, sso.name_claim)
         if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
             raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
-        if sso.name_claim == "email" and claims.get("email_verified") in (False, "false"):
-            raise _refused("has an email address that is not verified: verify it with the issuer")
+        _check_email(claims, sso.name_claim)
         groups = _as_list(_claim(claims, sso.groups_claim))
         grants = tuple(
             grant
@@ -115,9 +128,9 @@ class SignOn:
             if any(group in groups for group in grant.groups)
             or any(person.lower() in ("*", _lower_ascii(name)) for person in grant.people)
         )
-        return _Session(name, grants, validity, keys)
+        return _Session(name, grants, _has_overage(claims, sso.groups_claim), validity, keys)
 
-    def _decode(self, token: str, keys: tuple[jwt.PyJWK, ...]) -> dict[str, Any]:
+    def _decode(self, token: str, keys: tuple[SigningKey, ...]) -> dict[str, Any]:
         """The key decides the algorithm, not the token. The caller checks the times."""
         key_id = jwt.get_unverified_header(token).get("kid")
         for key in keys:
@@ -126,7 +139,7 @@ class SignOn:
                     return jwt.decode(
                         token,
                         key.key,
-                        algorithms=[key.algorithm_name],
+                        algorithms=key.algorithms,
                         issuer=self._sso.issuer,
                         audience=self._sso.audience,
                         options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
@@ -135,7 +148,7 @@ class SignOn:
                     continue
         raise _refused(
             "is not signed by a key in auth.sso.keys_file; if the issuer has a new key, update"
-            " that file on every node"
+            f" that file on every node (RSA keys of fewer than {MIN_RSA_BITS} bits are ignored)"
         )
 
 
@@ -154,6 +167,24 @@ def _check_client(claims: dict[str, Any], sso: SingleSignOn) -> None:
                 )
 
 
+def _check_email(claims: dict[str, Any], name_claim: str) -> None:
+    """Refuse a name that is an email address which the issuer marks as not verified."""
+    if not name_claim.lower().endswith(("mail", "emailaddress")):
+        return
+    for claim in (*_VERIFIED_CLAIMS, f"{name_claim}_verified"):
+        verified = _claim(claims, claim)
+        if verified is not None and str(verified).lower() not in ("true", "1"):
+            raise _refused(
+                f"has an email address that is not verified ({claim}): verify it with the issuer"
+            )
+
+
+def _has_overage(claims: dict[str, Any], groups_claim: str) -> bool:
+    """Return whether the issuer left out the groups, and expects the application to fetch them."""
+    markers = ("hasgroups", f"_claim_names.{groups_claim}")
+    return not _claim(claims, groups_claim) and any(_claim(claims, name) for name in markers)
+
+
 def _as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
@@ -162,6 +193,9 @@ def _claim(claims: dict[str, Any], name: str) -> Any:
     """Return the claim with this name, or else the nested one with this dotted path, or None."""
     found: Any = claims
     for part in [name] if name in claims else name.split("."):
+        if isinstance(found, str) and name.startswith("gcip."):  # Google IAP may nest it as text
+            with suppress(msgspec.DecodeError):
+                found = msgspec.json.decode(found)
         found = found.get(part) if isinstance(found, dict) else None
     return found
 

@@ -7,10 +7,12 @@ invalid stops no node: the previous keys stay in use, and the attention list rep
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jwt
 import msgspec
@@ -20,16 +22,35 @@ from timeball.cluster.config.settings import Settings
 from timeball.cluster.health.node_health import Found
 
 POLL_S = 2.0
-ALGORITHMS = frozenset(
-    {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
-)
-"""Asymmetric only: with a shared secret, any reader of the file could sign a token."""
+MIN_RSA_BITS = 2048
+"""RFC 7518, section 3.3."""
+_ALGORITHMS = {
+    "RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
+    "P-256": ("ES256",),
+    "P-384": ("ES384",),
+    "P-521": ("ES512",),
+    "Ed25519": ("EdDSA", "Ed25519"),
+    "Ed448": ("EdDSA", "Ed448"),
+}
+"""By key type or curve. With a shared secret, any reader of the file could sign a token."""
+
+for _name in ("Ed25519", "Ed448"):  # RFC 9864 names EdDSA by its curve
+    with suppress(ValueError):  # already registered
+        jwt.register_algorithm(_name, jwt.get_algorithm_by_name("EdDSA"))
 
 _log = logging.getLogger(__name__)
 
 
 class _KeySet(msgspec.Struct):
     keys: list[dict[str, Any]]
+
+
+class SigningKey(NamedTuple):
+    """A public key, and the algorithms that a token may use with it."""
+
+    key_id: str | None
+    key: Any
+    algorithms: list[str]
 
 
 class SigningKeys:
@@ -42,7 +63,7 @@ class SigningKeys:
         self._path = settings.path.parent / settings.auth.sso.keys_file
         self._content: bytes | None = None
         self._task: asyncio.Task[None] | None = None
-        self.current: tuple[jwt.PyJWK, ...] = ()
+        self.current: tuple[SigningKey, ...] = ()
         """Replaced by another object when the file changes."""
         self.error: ConfigError | None = None
         """Why the latest reload failed."""
@@ -54,7 +75,7 @@ class SigningKeys:
             content = self._path.read_bytes()
             if content != self._content:
                 self.current, self._content = _parse(content), content
-        except (OSError, ValueError, msgspec.DecodeError) as error:
+        except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
             self.error = ConfigError(
                 self._config_path, "auth.sso.keys_file", _explain(self._path, error)
             )
@@ -87,20 +108,37 @@ class SigningKeys:
             await asyncio.to_thread(self.reload)
 
 
-def _parse(content: bytes) -> tuple[jwt.PyJWK, ...]:
-    keys = []
-    for entry in msgspec.json.decode(content, type=_KeySet).keys:
-        if "d" in entry or "k" in entry:
-            raise ValueError("it holds a private or shared key")
-        try:
-            key = jwt.PyJWK(entry)
-        except (jwt.PyJWTError, KeyError, TypeError, NotImplementedError):
-            continue  # providers also publish keys for other purposes
-        if key.algorithm_name in ALGORITHMS and key.public_key_use in (None, "sig"):
-            keys.append(key)
+def _parse(content: bytes) -> tuple[SigningKey, ...]:
+    # Unlike msgspec, `json` accepts UTF-16 and a byte order mark, which PowerShell writes.
+    entries = msgspec.convert(json.loads(content), _KeySet).keys
+    if any("d" in entry or "k" in entry for entry in entries):
+        raise ValueError("it holds a private or shared key")
+    keys = tuple(filter(None, map(_signing_key, entries)))
     if not keys:
-        raise ValueError("it holds no RSA, EC or EdDSA key for signatures")
-    return tuple(keys)
+        raise ValueError(
+            f"it holds no RSA, EC or EdDSA key for signatures; RSA needs {MIN_RSA_BITS} bits"
+        )
+    return keys
+
+
+def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
+    """Return None for a key that is weak, malformed or for another purpose.
+
+    Such a key does not invalidate the file, because that would keep withdrawn keys in use.
+    """
+    try:
+        is_rsa = entry["kty"] == "RSA"
+        possible = _ALGORITHMS["RSA" if is_rsa else entry["crv"]]
+        key = jwt.PyJWK(entry, possible[0])
+        verifies = "verify" in (entry.get("key_ops") or ["verify"])
+    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+        return None
+    algorithms = [name for name in possible if name == (entry.get("alg") or name)]
+    if not (algorithms and verifies and key.public_key_use in (None, "sig")):
+        return None
+    if is_rsa and key.key.key_size < MIN_RSA_BITS:
+        return None
+    return SigningKey(key.key_id, key.key, algorithms)
 
 
 def _explain(path: Path, error: Exception) -> str:

@@ -81,4 +81,28 @@ RULES = (
         "",
         ["test_token_that_was_issued_to_another_application_is_refused"],
     ),
+    Mutant(
+        "sign-on-email-unverified",
+        "An address that Entra has not verified names nobody.",
+        f"{MODULE}::_check_email",
+        "*_VERIFIED_CLAIMS",
+        '"email_verified"',
+        ["test_documented_tokens_get_the_right_access"],
+    ),
+    Mutant(
+        "sign-on-weak-key",
+        "A short RSA key verifies no token.",
+        "cluster/api/auth/signing_keys.py::_signing_key",
+        "< MIN_RSA_BITS",
+        "< 0",
+        ["test_short_rsa_key_verifies_nothing"],
+    ),
+    Mutant(
+        "sign-on-key-algorithm-ignored",
+        "A key that states its algorithm is used with no other.",
+        "cluster/api/auth/signing_keys.py::_signing_key",
+        ' if name == (entry.get("alg") or name)',
+        "",
+        ["test_key_is_used_only_for_its_stated_purpose"],
+    ),
 )
