@@ -53,11 +53,14 @@ class RequestRules:
         *,
         max_body_bytes: int,
         single_headers: frozenset[str],
+        short_headers: frozenset[str],
         varying_headers: tuple[str, ...],
     ) -> None:
         self.max_body_bytes: Final = max_body_bytes
         self.single_headers: Final = single_headers
         """Headers whose value is not a list. Two different values are an error."""
+        self.short_headers: Final = short_headers
+        """Headers that cost time to interpret, and so have a size limit of their own."""
         self.varying_headers: Final = varying_headers
         """Headers that have a new value in every request. The head cache ignores their values."""
 

@@ -24,9 +24,12 @@ _log = logging.getLogger(__name__)
 
 MAX_HEADERS = 64
 MAX_HEADER_BYTES = 8_190
-"""The limit for one header (name plus value), and for the request target."""
-MAX_HEAD_BYTES = 65_536
-"""The limit for a whole head, and for the trailers of a body, give or take one slice."""
+"""The limit for the request target, a header's name, and each of the rules' `short_headers`."""
+MAX_HEAD_BYTES = 131_072
+"""The limit for a whole head, and for the trailers of a body, give or take one slice.
+
+For a person in 200 groups, a sign-on proxy sends about 60 KB of cookies, tokens and group names.
+"""
 
 _ORIGIN: Final = re.compile(r"https?://[^/?]+/?", re.IGNORECASE)
 """The start of an absolute-form target (RFC 9112, section 3.2.2)."""
@@ -131,6 +134,9 @@ class RequestParser:
         )
         if self._bytes_without_progress > MAX_HEAD_BYTES and (self.in_head or self.in_body):
             self._reject_malformed(f"the headers are larger than {MAX_HEAD_BYTES} bytes")
+        elif len(self._fields) > 2 * MAX_HEADERS and (self.in_head or self.in_body):
+            # Tiny headers and trailers take far more memory than the bytes that are counted.
+            self._reject_malformed(f"more than {MAX_HEADERS} headers")
 
     def reject(self, error: HttpError) -> None:
         """Reject the current request with `error` and stop parsing."""
@@ -160,7 +166,7 @@ class RequestParser:
     def on_headers_complete(self) -> None:
         """Check the head, so that an unacceptable body is rejected before it is read."""
         if len(self._target) > MAX_HEADER_BYTES:
-            self._fail(bad_request("request", f"the URL is longer than {MAX_HEADER_BYTES} bytes"))
+            self._fail(_too_long("the URL"))
         if len(self._fields) > MAX_HEADERS:
             self._fail(bad_request("request", f"more than {MAX_HEADERS} headers"))
         headers = self._headers()
@@ -222,6 +228,8 @@ class RequestParser:
         """Return the headers by name. Repeated ones form a list (RFC 9110, section 5.3)."""
         headers: dict[str, str] = {}
         for raw_name, raw_value in self._fields:
+            if len(raw_name) > MAX_HEADER_BYTES:
+                self._fail(_too_long("a header's name"))
             name = _header_name(raw_name)
             value = raw_value.decode("utf-8", "surrogateescape").strip(" \t")
             earlier = headers.get(name)
@@ -230,11 +238,9 @@ class RequestParser:
                     self._fail(bad_request(name, "the header is repeated; send it once"))
                 if value != earlier:
                     value = f"{earlier}, {value}"
-            if len(raw_name) + len(raw_value) > MAX_HEADER_BYTES or (
-                len(name) + len(value) > MAX_HEADER_BYTES
-            ):
-                detail = f"a header is longer than {MAX_HEADER_BYTES} bytes"
-                self._fail(bad_request("request", detail))
+            size = len(name) + max(len(raw_value), len(value))
+            if size > MAX_HEADER_BYTES and name in self._rules.short_headers:
+                self._fail(_too_long(f"the header {name}"))
             headers[name] = value
         return headers
 
@@ -273,6 +279,10 @@ class RequestParser:
         """Reject the request from within a callback, which stops httptools."""
         self.reject(error)
         raise HttpParserError("refused")
+
+
+def _too_long(what: str) -> HttpError:
+    return bad_request("request", f"{what} is longer than {MAX_HEADER_BYTES} bytes")
 
 
 @functools.lru_cache(maxsize=256)

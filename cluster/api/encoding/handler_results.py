@@ -86,6 +86,11 @@ REQUEST_RULES: Final = RequestRules(
     single_headers=frozenset(
         {"content-type", "last-event-id", AUTHORIZATION, IDEMPOTENCY_KEY, REQUEST_ID}
     ),
+    short_headers=frozenset(
+        {"accept", "content-type", "prefer", "if-match", "if-none-match", "last-event-id"}
+        | {"host", "x-forwarded-host", "origin", "access-control-request-headers"}
+        | {IDEMPOTENCY_KEY, REQUEST_ID}
+    ),
     varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
 )
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')

@@ -27,6 +27,8 @@ _log = logging.getLogger(__name__)
 PATH = "/v1/claims/withdraw"
 MAX_PENDING = 10_000
 """The limit on pending withdrawals. The leases of further claims are left to expire."""
+MAX_PENDING_BYTES = 16 * 1024 * 1024
+"""Lowers that limit for a claim with a long `Authorization` header."""
 RETRY_FOR_S = 30.0
 """How long a withdrawal is retried. After that its leases are left to expire."""
 FIRST_PAUSE_S = 0.05
@@ -58,7 +60,7 @@ class Withdrawals:
         """Schedule the withdrawal of a claim."""
         if self._stopped:
             return
-        if len(self) >= MAX_PENDING:
+        if len(self) >= MAX_PENDING or len(self) * len(authorization) >= MAX_PENDING_BYTES:
             _log.warning(
                 "too many abandoned claims to withdraw; the leases of one will expire instead"
             )

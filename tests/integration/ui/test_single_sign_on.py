@@ -1,7 +1,11 @@
 """People sign in through a real oauth2-proxy, in front of a follower, in Chromium."""
 
 import asyncio
+import re
+import shlex
+from contextlib import asynccontextmanager
 from http import HTTPStatus
+from pathlib import Path
 
 import aiohttp
 import jwt
@@ -11,12 +15,13 @@ from aiohttp import web
 from playwright.async_api import expect
 
 from support.programs import program
-from support.sign_on import AUDIENCE, Provider
+from support.sign_on import OVERAGE, Provider
 from timeball.client import Client, Retry, Worker, task
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
+GUIDE = Path(__file__).parents[3] / "docs/guides/single-sign-on.md"
 POST = "async (path) => (await fetch(path, {method: 'POST'})).status"
 
 
@@ -24,7 +29,7 @@ async def until_ok(url, **headers):
     async with aiohttp.ClientSession(headers=headers) as session, asyncio.timeout(60):
         while True:
             try:
-                async with session.get(url) as response:
+                async with session.get(url, allow_redirects=False) as response:
                     if response.status == HTTPStatus.OK:
                         return
             except aiohttp.ClientConnectionError:
@@ -53,33 +58,45 @@ async def cluster(tmp_path_factory, provider):
     async with LocalCluster(config) as one, Client(one.urls, api_key=one.api_key) as client:
         for queue in ("billing", "mail"):
 
-            @task(name=f"{queue}.fail", queue=queue, retry=Retry(max_attempts=1))
+            @task(name=f"{queue}.fail", queue=queue)
             async def fail():
                 raise ValueError
 
             async with Worker(client, tasks=[fail]):
                 job = await client.create(
-                    queue=queue, payload={"task": f"{queue}.fail", "args": {}}
+                    queue=queue,
+                    payload={"task": f"{queue}.fail", "args": {}},
+                    retry=Retry(max_attempts=1),
                 )
                 await client.wait(job.execution_id)
         await one.caught_up()
         yield one
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def proxy(cluster, provider):
+def flags_of_the_guide(replaced):
+    """Return the flags of the guide's command, with other values for some of them."""
+    [command] = re.findall(r"oauth2-proxy (--.*?)```", GUIDE.read_text("utf-8"), re.DOTALL)
+    flags = {flag.partition("=")[0]: flag for flag in shlex.split(command.replace("\\\n", ""))}
+    assert {name for name in flags if "://" in flags[name]} <= replaced.keys() <= flags.keys()
+    return [f"{name}={replaced[name]}" if name in replaced else flags[name] for name in flags]
+
+
+@asynccontextmanager
+async def running_proxy(cluster, provider, refresh):
     base = f"http://127.0.0.1:{free_ports(1)[0]}"
     leader = await cluster.leader()
     follower = next(name for name in cluster.names if name != leader)
+    replaced = {
+        "--oidc-issuer-url": provider.issuer,
+        "--redirect-url": f"{base}/oauth2/callback",
+        "--upstream": cluster.url(follower),
+        "--cookie-refresh": refresh,
+    }
     process = await asyncio.create_subprocess_exec(
         program("oauth2-proxy"),
-        *("--provider=oidc", f"--oidc-issuer-url={provider.issuer}", f"--client-id={AUDIENCE}"),
+        *flags_of_the_guide(replaced),
         *("--client-secret=secret", f"--cookie-secret={'c' * 32}", "--cookie-secure=false"),
-        *("--email-domain=*", "--skip-provider-button", "--pass-authorization-header"),
-        *("--pass-basic-auth=false", "--cookie-samesite=lax", "--request-logging=false"),
-        f"--http-address={base}",
-        f"--redirect-url={base}/oauth2/callback",
-        f"--upstream={cluster.url(follower)}",
+        *("--skip-provider-button", "--request-logging=false", f"--http-address={base}"),
     )
     try:
         await until_ok(f"{base}/ping")
@@ -87,6 +104,12 @@ async def proxy(cluster, provider):
     finally:
         process.kill()
         await process.wait()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def proxy(cluster, provider):
+    async with running_proxy(cluster, provider, "4m") as base:
+        yield base
 
 
 async def sign_in(open_tab, proxy, provider, who):
@@ -150,6 +173,35 @@ async def test_operator_of_one_queue_who_reads_no_other_sees_only_that_one(
     for path, status in (("billing/resume", 200), ("mail/resume", 403)):
         assert await tab.page.evaluate(POST, f"/v1/queues/{path}") == status
     tab.allow_failed_requests("403")
+
+
+async def test_person_in_200_groups_reads_and_writes_through_a_follower(open_tab, proxy, provider):
+    tab = await sign_in(open_tab, proxy, provider, "in-200-groups")
+    assert sum(len(cookie["value"]) for cookie in await tab.page.context.cookies()) > 30_000
+    assert await tab.page.evaluate(POST, "/v1/queues/mail/resume") == 200
+
+
+async def test_page_names_the_overage_of_a_person_in_more_groups(open_tab, proxy, provider):
+    provider.changes["in-201-groups"] = OVERAGE
+    tab = await sign_in(open_tab, proxy, provider, "in-201-groups")
+    await tab.shows("Entra's group overage")
+    tab.allow_failed_requests("403")
+
+
+async def test_session_is_refreshed_by_a_provider_that_needs_offline_access(cluster, provider):
+    provider.changes["promoted"] = {"groups": ["staff"]}
+    async with (
+        running_proxy(cluster, provider, "1s") as proxy,
+        aiohttp.ClientSession(
+            cookie_jar=aiohttp.CookieJar(unsafe=True, quote_cookie=False)
+        ) as session,
+        session.get(f"{proxy}/v1/apikeys") as form,
+        session.post(form.url, data={"who": "promoted"}) as response,
+    ):
+        assert "has read" in await response.text()
+        provider.changes["promoted"] = {"groups": ["platform"]}
+        cookies = "; ".join(f"{one.key}={one.value}" for one in session.cookie_jar)
+        await until_ok(f"{proxy}/v1/apikeys", Cookie=cookies)
 
 
 async def test_browser_with_an_expired_unsigned_or_foreign_token_is_refused(

@@ -157,6 +157,14 @@ async def test_pending_withdrawals_are_limited_in_number(
     assert "too many abandoned claims" in caplog.text
 
 
+async def test_pending_withdrawals_are_limited_in_size(leader: Leader) -> None:
+    pending, authorization = Withdrawals(leader.send), "x" * 2**17
+    for number in range(130):
+        pending.add(str(number), authorization)
+    assert len(pending) * len(authorization) == withdrawals.MAX_PENDING_BYTES
+    await pending.stop()
+
+
 async def test_stopped_node_sends_no_more_withdrawals(leader: Leader) -> None:
     pending = Withdrawals(leader.send)
     leader.may_respond.clear()

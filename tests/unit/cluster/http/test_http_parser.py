@@ -122,8 +122,10 @@ def test_duplicate_single_value_header_is_rejected_by_name(name: str) -> None:
         b"POST / HTTP/1.1\r\nContent-Length: -1\r\n\r\n",
         b"POST / HTTP/1.1\r\nContent-Length: " + b"9" * 5000 + b"\r\n\r\n",
         b"GET /" + b"x" * MAX_HEADER_BYTES + b" HTTP/1.1\r\n\r\n",
-        b"GET / HTTP/1.1\r\nA: " + b"x" * MAX_HEADER_BYTES + b"\r\n\r\n",
-        b"GET / HTTP/1.1\r\nA: " + b"x" * 5000 + b"\r\nA: " + b"y" * 5000 + b"\r\n\r\n",
+        b"GET / HTTP/1.1\r\nAccept: " + b"x" * MAX_HEADER_BYTES + b"\r\n\r\n",
+        b"GET / HTTP/1.1\r\nA" + b"x" * MAX_HEADER_BYTES + b": 1\r\n\r\n",
+        b"GET / HTTP/1.1\r\n" + b"A: 1\r\n" * (3 * MAX_HEADERS),
+        b"GET / HTTP/1.1\r\nPrefer: " + b"x" * 5000 + b"\r\nPrefer: " + b"y" * 5000 + b"\r\n\r\n",
         b"GET / HTTP/1.1\r\n" + b"A: 1\r\n" * (MAX_HEADERS + 1) + b"\r\n",
     ],
 )
@@ -137,6 +139,13 @@ def test_malformed_http_request_is_rejected_once_with_400(
         assert (error.status, error.field) == (400, "request")
         assert len(parser.parsed) == 1
     assert not caplog.records
+
+
+def test_long_headers_of_a_sign_on_proxy_are_accepted() -> None:
+    sizes = {"cookie": 60_000, "authorization": 12_000, "x-forwarded-groups": 12_000}
+    lines = "".join(f"{name}: {'x' * size}\r\n" for name, size in sizes.items())
+    [parsed] = parse(b"GET / HTTP/1.1\r\n", lines.encode(), b"\r\n").parsed
+    assert {name: len(value) for name, value in parsed.request.headers.items()} == sizes
 
 
 @pytest.mark.parametrize("start", [b"GET / HTTP/1.1\r\nA: ", CHUNKED + b"1\r\na\r\n0\r\nA: "])

@@ -218,7 +218,7 @@ async def test_pipelined_requests_are_answered_in_order(served: Served) -> None:
     [
         b"\x16\x03\x01 this is no HTTP\r\n\r\n",
         b"GET /\xff HTTP/1.1\r\nHost: x\r\n\r\n",
-        b"GET /ok HTTP/1.1\r\nHost: x\r\nX: " + b"x" * 20_000 + b"\r\n\r\n",
+        b"GET /ok HTTP/1.1\r\nHost: x\r\nAccept: " + b"x" * 20_000 + b"\r\n\r\n",
         b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: x\r\n\r\n",
     ],
 )
