@@ -11,6 +11,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from timeball.client.store.aws_profile import read_profile
+
 _CLIENT_OPTIONS = frozenset({
     "allow_http", "allow_invalid_certificates", "connect_timeout", "default_content_type",
     "http1_only", "http2_keep_alive_interval", "http2_keep_alive_timeout",
@@ -21,16 +23,23 @@ _CLIENT_OPTIONS = frozenset({
 """obstore takes these apart from the others."""
 _PREFIXES = {"s3": "aws_", "gs": "google_", "az": "azure_"}
 _CLASSES = {"s3": "S3Store", "gs": "GCSStore", "az": "AzureStore"}
-_ENDPOINTS = ("endpoint", "endpoint_url", "endpoint_url_s3", "storage_endpoint", "base_url")
+_S3_ENDPOINTS = ("endpoint", "endpoint_url", "endpoint_url_s3")
+_ENDPOINTS = (*_S3_ENDPOINTS, "storage_endpoint", "base_url")
 _AWS_CREDENTIALS = (
     *("access_key_id", "web_identity_token_file", "skip_signature"),
     *("container_credentials_relative_uri", "container_credentials_full_uri"),
 )
 _AWS_FILES = ("profile", "default_profile", "shared_credentials_file", "config_file")
-"""Only boto3 reads the files that these settings select."""
+"""The settings that select a profile. Its credentials need boto3."""
+_AWS_VARIANTS = (
+    *("use_fips_endpoint", "use_dualstack_endpoint"),
+    *("s3.use_dualstack_endpoint", "s3.use_accelerate_endpoint", "s3.endpoint_url"),
+)
+"""Settings that select an endpoint which obstore does not derive."""
+_OTHER_PARTITIONS = ("cn-", "eusc-", "us-iso", "eu-iso")
+"""Regions that are not under amazonaws.com, where obstore would look for them."""
+_IGNORE = "ignore_configured_endpoint_urls"
 _UNSUPPORTED = {
-    "AWS_USE_FIPS_ENDPOINT": ("s3", _ENDPOINTS),
-    "AWS_USE_DUALSTACK_ENDPOINT": ("s3", _ENDPOINTS),
     "STORAGE_EMULATOR_HOST": ("gs", ("base_url",)),
     "AZURE_STORAGE_CONNECTION_STRING": ("az", ("account_name", "storage_account_name")),
 }
@@ -61,39 +70,87 @@ class BucketOptions:
             if provider == scheme and is_set and given.keys().isdisjoint(instead):
                 raise ValueError(f"{variable} is not supported: add {instead[0]}=... to {url}")
         if scheme == "s3":
-            self._read_aws_settings(given, "profile" in options)
+            self._read_aws_settings(given, {name.lower().removeprefix(prefix) for name in options})
         if any(given.get(name, "").startswith("http://") for name in _ENDPOINTS):
             self._client.setdefault("allow_http", given.get("allow_http", True))
         for name in ("root_certificate", "proxy_ca_certificate"):
             if name in self._client and "-----BEGIN" not in self._client[name]:
                 self._client[name] = _read_file(name, self._client[name])
 
-    def _read_aws_settings(self, given: dict[str, str], names_profile: bool) -> None:
-        if "ca_bundle" in given and "root_certificate" not in self._client:
-            self._client["root_certificate"] = _read_file("AWS_CA_BUNDLE", given["ca_bundle"])
-        variable = os.environ.get("AWS_ENDPOINT_URL_S3")
-        for name, value in self._config.items():
-            if variable and variable != value and name.lower().removeprefix("aws_") in _ENDPOINTS:
-                raise ValueError(f"AWS_ENDPOINT_URL_S3 would override the option {name}: unset one")
-        chosen = [f"AWS_{name.upper()}" for name in _AWS_FILES if name in given]
-        if not (names_profile or (chosen and given.keys().isdisjoint(_AWS_CREDENTIALS))):
-            return
-        setting = "profile" if names_profile else chosen[0]
+    def _read_aws_settings(self, given: dict[str, str], in_url: set[str]) -> None:
+        """The URL takes precedence over the variables, and those over the profile."""
+        chosen = [n if n in in_url else f"AWS_{n.upper()}" for n in _AWS_FILES if n in given]
+        has_endpoint = not given.keys().isdisjoint(_S3_ENDPOINTS)
+        profile = read_profile(given) if chosen or in_url.isdisjoint(_S3_ENDPOINTS) else {}
+        if profile is None and not has_endpoint:
+            raise ValueError(f"{chosen[0]} names no profile in the AWS files: correct or unset it")
+        settings = (profile or {}) | given
+        ignores_urls = settings.get(_IGNORE, "").lower() == "true"
+        self._check_endpoint_variables(given, in_url, ignores_urls)
+        if not ignores_urls:
+            endpoint = settings.get("services.s3.endpoint_url") or settings.get("endpoint_url")
+            if endpoint and not has_endpoint:
+                self._config["endpoint"] = given["endpoint"] = endpoint
+                chosen.append("the default AWS profile")
+            if "services.sts.endpoint_url" in settings and "endpoint_url_sts" not in given:
+                self._config["endpoint_url_sts"] = settings["services.sts.endpoint_url"]
+        if (
+            chosen
+            and "region" in settings
+            and given.keys().isdisjoint(("region", "default_region"))
+        ):
+            self._config["region"] = given["region"] = settings["region"]
+        if given.keys().isdisjoint(_S3_ENDPOINTS):
+            self._require_standard_endpoint(given, settings)
+        bundle = (settings if chosen else given).get("ca_bundle")
+        if bundle and "root_certificate" not in self._client:
+            self._client["root_certificate"] = _read_file(_aws_name("ca_bundle", given), bundle)
+        if "profile" in in_url or (chosen and given.keys().isdisjoint(_AWS_CREDENTIALS)):
+            self._use_credentials_of(given.get("profile"), chosen[0])
+
+    def _check_endpoint_variables(
+        self, given: Mapping[str, str], in_url: set[str], ignores_urls: bool
+    ) -> None:
+        """Refuse variables that obstore, which reads them itself, would follow wrongly."""
+        for_s3 = os.environ.get("AWS_ENDPOINT_URL_S3")
+        if for_s3 == "":
+            raise ValueError("AWS_ENDPOINT_URL_S3 is empty: unset it")
+        if options := in_url.intersection(_S3_ENDPOINTS):
+            for name in options:
+                if for_s3 not in (None, given[name]):
+                    raise ValueError(
+                        f"AWS_ENDPOINT_URL_S3 would override the option {name}: unset one"
+                    )
+        elif ignores_urls and (for_s3 or "endpoint_url" in given):
+            raise ValueError(
+                f"{_aws_name(_IGNORE, given)} is not supported for variables: unset"
+                " AWS_ENDPOINT_URL and AWS_ENDPOINT_URL_S3"
+            )
+        elif not for_s3 and len({given[name] for name in _S3_ENDPOINTS if name in given}) > 1:
+            raise ValueError("AWS_ENDPOINT and AWS_ENDPOINT_URL differ: unset one")
+
+    def _require_standard_endpoint(
+        self, given: Mapping[str, str], settings: Mapping[str, str]
+    ) -> None:
+        remedy = f"add endpoint=... to {self._url}"
+        for name in _AWS_VARIANTS:
+            if settings.get(name, "false").lower() != "false":
+                raise ValueError(f"{_aws_name(name, given)} is not supported: {remedy}")
+        region = given.get("region") or given.get("default_region", "")
+        if region.startswith(_OTHER_PARTITIONS):
+            raise ValueError(f"the region {region} is not under amazonaws.com: {remedy}")
+
+    def _use_credentials_of(self, profile: str | None, setting: str) -> None:
         try:
             import botocore.session  # type: ignore[import-untyped]
             from obstore.auth.boto3 import Boto3CredentialProvider
         except ImportError:
             raise ValueError(f"{setting} requires boto3: run pip install boto3") from None
         try:
-            session = botocore.session.Session(profile=given.get("profile"))
-            profile = session.get_scoped_config()
+            session = botocore.session.Session(profile=profile)
             self._provider = Boto3CredentialProvider(session, ttl=timedelta(minutes=10))
         except Exception as error:  # noqa: BLE001 (botocore's errors have no common base)
             raise ValueError(f"{setting} gives no credentials: {summary(error)}") from None
-        if "region" in profile and given.keys().isdisjoint(("region", "default_region")):
-            self._config["region"] = profile["region"]
-        if "endpoint_url" in profile and given.keys().isdisjoint(_ENDPOINTS):
-            self._config["endpoint"] = given["endpoint"] = profile["endpoint_url"]
 
     def open(self, **timeouts: timedelta) -> Any:
         """Return a store of obstore with these timeouts, unless the URL has others."""
@@ -130,6 +187,10 @@ class BucketOptions:
             raise
         except BaseException as error:  # noqa: BLE001 (a panic in obstore is no `Exception`)
             raise ValueError(summary(error)) from None
+
+
+def _aws_name(name: str, given: Mapping[str, str]) -> str:
+    return f"AWS_{name.upper()}" if name in given else f"{name} in the AWS profile"
 
 
 def _read_file(setting: str, path: str) -> str:

@@ -36,7 +36,8 @@ def server(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def environment(monkeypatch):
+def environment(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
@@ -168,7 +169,6 @@ def test_documented_settings_reach_the_bucket(server, monkeypatch, tmp_path, que
         f"[profile work]\nregion = us-east-1\nendpoint_url = {endpoint}\n"
         f"aws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n"
     )
-    monkeypatch.setenv("HOME", str(tmp_path))
     for name, value in variables.items():
         monkeypatch.setenv(name, value.format(endpoint))
     assert Store(f"s3://values/app?{query.format(endpoint)}").backend.keys() != []
@@ -192,8 +192,8 @@ def test_documented_settings_reach_the_bucket(server, monkeypatch, tmp_path, que
         ("az://values", {"AZURE_STORAGE_CONNECTION_STRING": "x"}, "CONNECTION_STRING"),
     ],
 )
-def test_a_setting_that_cannot_work_is_named(monkeypatch, tmp_path, url, variables, named):
-    for name, value in {"HOME": str(tmp_path), **variables}.items():
+def test_a_setting_that_cannot_work_is_named(monkeypatch, url, variables, named):
+    for name, value in variables.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ValueError, match=named):
         Store(url)

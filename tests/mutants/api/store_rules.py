@@ -202,4 +202,12 @@ RULES = (
         "False",
         ["test_no_value_is_unused_while_a_node_is_down"],
     ),
+    Mutant(
+        "store-services-endpoint-ignored",
+        "Values go to the endpoint in the AWS profile's services section.",
+        "client/store/bucket_options.py::BucketOptions._read_aws_settings",
+        'settings.get("services.s3.endpoint_url") or ',
+        "",
+        ["test_bucket_has_the_same_endpoint_as_in_boto3"],
+    ),
 )
