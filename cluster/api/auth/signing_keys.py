@@ -143,4 +143,6 @@ def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
 
 def _explain(path: Path, error: Exception) -> str:
     reason = error.strerror if isinstance(error, OSError) else error
+    if isinstance(error, json.JSONDecodeError):
+        reason = f"it is not valid JSON: {error}"
     return f"cannot use {path} ({reason}); save the issuer's JSON Web Key Set (its jwks_uri) there"

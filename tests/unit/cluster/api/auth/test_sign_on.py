@@ -190,6 +190,7 @@ async def test_key_with_the_role_operate_needs_feature_level_14():
     ("old", "new", "keys", "message"),
     [
         ("", "", None, "billing-on-call in billing"),
+        ("", "", None, "first for ES256"),
         ('["billing"]', '["bil*ling"]', None, "grants[1]: 'bil*ling' is not a name"),
         ('groups = ["staff"]', "", None, "grants[0]: give groups or people"),
         ('["staff"]', '["team-*"]', None, "are exact names"),
