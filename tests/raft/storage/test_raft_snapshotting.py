@@ -515,7 +515,7 @@ def test_node_source_never_forks_a_process():
     directory = Path(__file__).resolve().parents[3] / "cluster"
     parts = [directory / part for part in ("raft", "state", "dispatch", "schedule", "http", "api")]
     names: set[str] = set()
-    for path in [directory / "node.py", *(path for part in parts for path in part.rglob("*.py"))]:
+    for path in (path for part in [*parts, directory / "server"] for path in part.rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Import):
                 names |= {alias.name for alias in node.names}
