@@ -96,7 +96,7 @@ class VirtualCluster:
         self._tasks = listed_tasks(tasks)
         self._queues = queues
         self._has_store = temporary_store
-        self._patience_s = patience_s
+        self._max_freeze_s = patience_s
         self._rng = Random(seed)
         self._changed = asyncio.Event()
         self._time: VirtualTime | None = None
@@ -108,7 +108,7 @@ class VirtualCluster:
     async def __aenter__(self) -> Self:
         if self._time is not None:
             raise RuntimeError("this virtual cluster was already started; create a new one")
-        self._time = time = VirtualTime(self._start_ms, self._patience_s)
+        self._time = time = VirtualTime(self._start_ms, self._max_freeze_s)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(time.release)
             guards = stack.enter_context(contextlib.ExitStack())  # they outlast the node
@@ -129,7 +129,9 @@ class VirtualCluster:
             stack.push_async_callback(self._stop_node)
             loop = asyncio.get_running_loop()
             redirect = Redirect(
-                blocking_transport(self.way, partial(wait_for_other_loop, loop, self._patience_s)),
+                blocking_transport(
+                    self.way, partial(wait_for_other_loop, loop, self._max_freeze_s)
+                ),
                 DirectTransport(self.way, partial(in_other_loop, loop)),
                 self._environment,
                 spares_named=True,

@@ -57,7 +57,7 @@ MAX_RUNS = 10_000
 """The most attempts in one call, beyond those of the jobs that were waiting when it began."""
 _MAX_WAIT_S = 24 * 3_600
 """A wait that may last this long has, in effect, no limit."""
-_PATIENCE_S = 5.0
+_THREAD_WAIT_S = 5.0
 """How long, in real time, a wait for a result lets the tasks of other threads run."""
 
 _depth: ContextVar[int] = ContextVar("timeball_inline_depth", default=0)
@@ -128,7 +128,7 @@ class InlineWorker:
         node, headers = self._node, dict(send.headers)
         wait_s = float(headers.pop("Prefer").removeprefix("wait="))
         by_ms = node.cluster.now_ms + round(wait_s * 1_000)
-        patient_until_s = time.monotonic() + _PATIENCE_S
+        threads_until_s = time.monotonic() + _THREAD_WAIT_S
         while True:
             reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
             if has_ended(reply) or node.cluster.now_ms >= by_ms:
@@ -142,7 +142,7 @@ class InlineWorker:
                 )
             if delivery := node.step(node.claim()):
                 await self._run_from(delivery, blocking)
-            elif len(self._running) > _depth.get() and time.monotonic() < patient_until_s:
+            elif len(self._running) > _depth.get() and time.monotonic() < threads_until_s:
                 time.sleep(0.001) if blocking else await asyncio.sleep(0.001)  # noqa: ASYNC251
             else:
                 due_ms = node.step(node.next_due_ms())

@@ -16,7 +16,7 @@ from timeball.client.transport.scopes import current_loop
 T = TypeVar("T")
 
 _POLL_S = 0.005
-_MIN_PATIENCE_S = 5.0
+_MIN_TIMEOUT_S = 5.0
 _WOULD_BLOCK = (
     "a blocking call would stop the event loop that runs the virtual cluster: await the async "
     "form (aenqueue, Client), wrap the code in asyncio.to_thread, or use ImmediateCluster"
@@ -34,13 +34,13 @@ async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
 
 
 def wait_for_other_loop(
-    loop: asyncio.AbstractEventLoop, patience_s: float, work: Coroutine[Any, Any, T]
+    loop: asyncio.AbstractEventLoop, timeout_s: float, work: Coroutine[Any, Any, T]
 ) -> T:
     """Block until `work` has run in `loop`. Raises RuntimeError if that would be a deadlock."""
     if current_loop() is not loop:
         responded = threading.Event()
         loop.call_soon_threadsafe(responded.set)
-        if responded.wait(max(patience_s, _MIN_PATIENCE_S)):  # the test may be joining this thread
+        if responded.wait(max(timeout_s, _MIN_TIMEOUT_S)):  # the test may be joining this thread
             return asyncio.run_coroutine_threadsafe(work, loop).result()
     work.close()
     raise RuntimeError(_WOULD_BLOCK)

@@ -42,11 +42,11 @@ class TimeStood(Exception):
 class VirtualTime:
     """Controls the time of the running event loop, from construction until `release`.
 
-    `patience_s` is how long, in real seconds, time stays frozen for each piece of work outside the
+    `max_freeze_s` is how many real seconds time stays frozen for each piece of work outside the
     loop. Raises RuntimeError if the loop is not asyncio's own or already has virtual time.
     """
 
-    def __init__(self, start_ms: int, patience_s: float) -> None:
+    def __init__(self, start_ms: int, max_freeze_s: float) -> None:
         loop: Any = asyncio.get_running_loop()
         selector = getattr(loop, "_selector", None)
         if not isinstance(loop, asyncio.SelectorEventLoop) or selector is None:
@@ -64,7 +64,7 @@ class VirtualTime:
         self._begin_s = math.ceil(loop.time()) + _NUDGE_S
         self._now_s = self._begin_s
         self._start_ms = start_ms
-        self._patience_s = patience_s
+        self._max_freeze_s = max_freeze_s
         self._elsewhere: dict[object, float] = {}
         """Work outside the loop, and the real time until which it freezes virtual time."""
         self._at_rest: list[asyncio.Future[None]] = []
@@ -138,9 +138,9 @@ class VirtualTime:
 
     @contextmanager
     def elsewhere(self) -> Iterator[None]:
-        """Freeze time for work that the loop cannot see, for at most `patience_s`."""
+        """Freeze time for work that the loop cannot see, for at most `max_freeze_s`."""
         piece = object()
-        self._elsewhere[piece] = time.monotonic() + self._patience_s
+        self._elsewhere[piece] = time.monotonic() + self._max_freeze_s
         try:
             yield
         finally:

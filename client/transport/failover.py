@@ -191,14 +191,14 @@ class Attempts:
         deadline_ms: int,
         *,
         direct: bool = False,
-        impatient: bool = False,
+        fails_fast: bool = False,
     ) -> None:
         """With `direct`, the first attempt goes to the leader if one is known.
 
-        If it is also `impatient`, that attempt gets only `Nodes.silence_ms`.
+        If it also `fails_fast`, that attempt gets only `Nodes.silence_ms`.
         """
         self._direct = nodes.leader if direct else ""
-        self.impatient = impatient and bool(self._direct)
+        self.fails_fast = fails_fast and bool(self._direct)
         self.maybe_applied = False
         self.count = 1
         self.url = self._direct or nodes.preferred
@@ -220,10 +220,10 @@ class Attempts:
         self._retry_afters_ms.append(max(0, retry_after_ms))
         self._nodes.expire(now_ms)
         if self._direct and failure is not FailureKind.OVERLOADED:
-            briefly = self.impatient and failure is FailureKind.TIMED_OUT
+            briefly = self.fails_fast and failure is FailureKind.TIMED_OUT
             self._nodes.avoid(self._direct, now_ms, briefly=briefly)
         self._nodes.failed(self.url, leader)
-        self._direct, self.impatient = "", False
+        self._direct, self.fails_fast = "", False
         if failure is FailureKind.UNTRUSTED and self.url not in self._untrusted:
             self._untrusted += (self.url,)
             if len(self._untrusted) == len(self._nodes.urls):

@@ -189,7 +189,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
     direct = of_worker or (call.writes and lane is Lane.CALLS)
     attempts = Attempts(
-        nodes, policy.backoff, policy.rng, deadline_ms, direct=direct, impatient=of_worker
+        nodes, policy.backoff, policy.rng, deadline_ms, direct=direct, fails_fast=of_worker
     )
     headers, path = _headers(call), call.path
     if policy.authorization is not None:
@@ -200,7 +200,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
         attempt_ms = min(attempt_limit_ms, left_ms)
-        if attempts.impatient:
+        if attempts.fails_fast:
             attempt_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
         reply = yield Send(
             attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms, only_url

@@ -123,7 +123,7 @@ WORKLOADS = {
 
 
 async def run(workload, count):
-    virtual = VirtualTime(START_MS, patience_s=5.0)
+    virtual = VirtualTime(START_MS, max_freeze_s=5.0)
     node = make_leader(lambda: virtual.now_ms)
     await node.group.consensus.start()
     await asyncio.sleep(0.1)

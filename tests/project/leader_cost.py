@@ -125,7 +125,7 @@ LOADS = {
 
 async def run(load: Load, executions: int) -> float:
     """Run executions through a leader, and return the CPU time in µs for each."""
-    virtual = VirtualTime(START_MS, patience_s=5.0)
+    virtual = VirtualTime(START_MS, max_freeze_s=5.0)
     node = make_leader(lambda: virtual.now_ms)
     await node.group.consensus.start()
     await asyncio.sleep(0.1)  # of virtual time: raising the feature level takes a second entry

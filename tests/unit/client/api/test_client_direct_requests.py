@@ -84,7 +84,7 @@ def test_a_leader_that_stays_silent_is_avoided_for_longer_each_time():
     nodes, now_ms, pauses_ms = Nodes(["follower", "leader"]), 0, []
     nodes.forwarded_to("leader", now_ms)
     for _ in range(7):
-        attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, impatient=True)
+        attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, fails_fast=True)
         assert attempts.after(FailureKind.TIMED_OUT, now_ms) == ("follower", 0)
         failed_ms = now_ms
         while not nodes.leader:
@@ -98,7 +98,7 @@ def test_a_leader_that_stays_silent_is_avoided_for_longer_each_time():
 def test_retries_skip_a_silent_leader_until_an_election_has_had_time_to_finish(named_leader):
     nodes = Nodes(["a", "b", "c"])
     nodes.forwarded_to("b", 0)
-    attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, impatient=True)
+    attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, fails_fast=True)
     attempts.after(FailureKind.TIMED_OUT, 0)
 
     def tried(now_ms):

@@ -302,11 +302,11 @@ async def test_a_plain_task_whose_replay_is_too_slow_is_told_why():
         async with Worker(client, tasks=[render]):
             job = await render.submit(client)
             await cluster.advance(seconds=1)
-            cluster._time._patience_s = 0.001  # time passes while the thread waits
+            cluster._time._max_freeze_s = 0.001  # time passes while the thread waits
             await job.cancel()
             await cluster.advance(seconds=100)
             may_go_on.set()
-            cluster._time._patience_s = 60
+            cluster._time._max_freeze_s = 60
             while (view := await client.wait(job.execution_id)).state == "running":
                 pass  # virtual time no longer waits for the thread
     assert view.reason == "cleanup_timed_out"

@@ -24,7 +24,7 @@ REAL_S = 0.2
 
 async def test_timers_fire_in_order_each_at_its_exact_time() -> None:
     loop = asyncio.get_running_loop()
-    virtual = VirtualTime(1_000, patience_s=0)
+    virtual = VirtualTime(1_000, max_freeze_s=0)
     seen: list[tuple[str, int]] = []
     try:
         began_s = loop.time()
@@ -47,7 +47,7 @@ class Young(asyncio.SelectorEventLoop):
 def test_truncated_loop_time_matches_virtual_time_at_each_millisecond() -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()
-        virtual = VirtualTime(0, patience_s=0)
+        virtual = VirtualTime(0, max_freeze_s=0)
         for passed_ms in range(1, 100):
             await virtual.pass_until(passed_ms)
             assert (int(loop.time() * 1_000), virtual.now_ms) == (1_000 + passed_ms, passed_ms)
@@ -59,7 +59,7 @@ def test_truncated_loop_time_matches_virtual_time_at_each_millisecond() -> None:
 
 async def test_virtual_time_does_not_drift_over_a_year_of_short_sleeps() -> None:
     """A chain of timers, each a third of a second after the other, over what 2**24 s can tell."""
-    virtual = VirtualTime(0, patience_s=0)
+    virtual = VirtualTime(0, max_freeze_s=0)
     try:
         await virtual.pass_until(365 * 86_400_000)
         with virtual.asked():

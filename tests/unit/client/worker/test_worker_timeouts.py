@@ -50,7 +50,7 @@ class Hanging:
         return job.execution_id
 
     async def end(self, cluster, worker):
-        cluster._time._patience_s = 60  # so that later handlers take no virtual time
+        cluster._time._max_freeze_s = 60  # so that later handlers take no virtual time
         self.may_end.set()
         while not worker.counts["lost"]:  # noqa: ASYNC110
             await asyncio.sleep(0)
