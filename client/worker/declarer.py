@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
@@ -45,9 +46,21 @@ class Declarer:
         """The modules that the tasks were found in."""
         self.force = False
         """Whether the first declaration takes effect even if it is superseded or has ended."""
+        self.max_claim_delay_s = 0.0
+        """How long the first claims wait for the tasks and schedules to be declared."""
+        self._settled = {kind: asyncio.Event() for kind in ("tasks", "schedules", "queues")}
         self._client = client
         self._logged: dict[str, tuple[str, str]] = {}
         self._last_error = ""
+
+    def pending(self) -> list[str]:
+        """List what the cluster has neither applied nor refused yet; from any thread."""
+        return [kind for kind, settled in self._settled.items() if not settled.is_set()]
+
+    async def wait_until_settled(self, *kinds: str) -> None:
+        """Wait until these kinds, or else all, are no longer `pending`."""
+        for kind in kinds or self._settled:
+            await self._settled[kind].wait()
 
     async def run(self) -> None:
         """Run until cancelled. No error stops the worker: the jobs that exist still need it."""
@@ -55,11 +68,14 @@ class Declarer:
             periodic = PeriodicTasks(self.tasks, self.modules)
         except InvalidSchedule as error:
             log.error("%s; no schedule is declared", error)
+            self._settled["schedules"].set()
             return
         for reason in periodic.skipped:
             log.warning("%s", reason)
         request, resolved = replace(periodic.request, force=self.force), False
         delay_s: float = FIRST_RETRY_S
+        if not request.jobs:
+            self._settled["schedules"].set()
         while request.jobs or request.modules:
             try:
                 if not resolved:
@@ -68,10 +84,13 @@ class Declarer:
             except TimeballError as error:
                 if request.jobs:
                     self._log_error(periodic, error)
+                if not isinstance(error, Unavailable | OutcomeUnknown):
+                    self._settled["schedules"].set()
                 await asyncio.sleep(delay_s if request.jobs else INTERVAL_S)
                 delay_s = min(2 * delay_s, INTERVAL_S)
             else:
                 self._log_results(results)
+                self._settled["schedules"].set()
                 # A worker of another release may have stored its fingerprint of the same code.
                 resolved = all(result.status != "superseded" for result in results)
                 request = replace(request, force=False)
@@ -80,10 +99,15 @@ class Declarer:
 
     async def run_queues(self, start_claiming: Callable[[], None]) -> None:
         """Like `run`. Claims wait until the cluster has applied or refused the declared limits."""
+        if self.max_claim_delay_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.max_claim_delay_s):
+                    await self.wait_until_settled("tasks", "schedules")
         request = replace(queue_declarations(self.tasks, self.modules), force=self.force)
         logged: list[DeclarationResult] = []
         has_limits = request.queues or request.limits
         if not has_limits:
+            self._settled["queues"].set()
             start_claiming()
         while has_limits or request.others:
             try:
@@ -98,6 +122,7 @@ class Declarer:
             for result in results:
                 if result not in logged:
                     _log_queue(result)
+            self._settled["queues"].set()
             start_claiming()
             if not results:
                 return
@@ -114,10 +139,10 @@ class Declarer:
         while request.tasks:
             try:
                 results = await self._client.declare_tasks(request)
-            except (Unavailable, OutcomeUnknown, Overloaded):
+            except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(FIRST_RETRY_S)
                 continue
-            except TimeballError as error:
+            except TimeballError as error:  # also of a full cluster, which needs ready workers
                 is_older = lacks_route(error) or isinstance(error, Conflict)
                 problems = set() if is_older else {f"tasks are not declared: {error}"}
             else:
@@ -128,7 +153,9 @@ class Declarer:
             for problem in sorted(problems - logged):
                 log.warning("%s", problem)
             logged = problems
+            self._settled["tasks"].set()
             await asyncio.sleep(INTERVAL_S)
+        self._settled["tasks"].set()
 
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:
         if (kind := type(error).__name__) == self._last_error:

@@ -50,6 +50,8 @@ class Registration:
         self.timeout_ms: int | None = None
         self.problem = "connecting to the cluster"
         """Why the latest request did not get through; "" if it did."""
+        self.connected = asyncio.Event()
+        """Set once a request has got through."""
         self._client = client
         self._name = name
         self._queues = queues[:MAX_SERVED_QUEUES]
@@ -85,6 +87,8 @@ class Registration:
                     continue
                 self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)
+            if not self.problem:
+                self.connected.set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.interval_ms / 1_000):
                     await self._changed.wait()

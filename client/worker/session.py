@@ -68,7 +68,7 @@ class Session:
         """For a stop that the cluster or a signal requests."""
         self.ended = Signal()
         self._name = options.name
-        self._declarer = declarer
+        self.declarer = declarer
         self.instruction: Instruction | None = None
         self._stop_by_ms = self._hand_over_ms = NEVER_MS
         self.error: BaseException | None = None
@@ -254,8 +254,8 @@ class Session:
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
         services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.stopping_handlers.run()))
-        services.append(self.loop.create_task(self._declarer.run()))
-        services.append(self.loop.create_task(self._declarer.run_tasks()))
+        services.append(self.loop.create_task(self.declarer.run()))
+        services.append(self.loop.create_task(self.declarer.run_tasks()))
         services.append(self.loop.create_task(self._begin_claims()))
         services.append(self.loop.create_task(self._keeper.watch_cancellations(self._name)))
         services.append(self.loop.create_task(self._checkpoints.run()))
@@ -287,7 +287,7 @@ class Session:
 
     async def _begin_claims(self) -> None:
         await self._store.started()
-        await self._declarer.run_queues(self._start_claiming)
+        await self.declarer.run_queues(self._start_claiming)
 
     def _store_changed(self) -> None:
         self.registration.repeat()

@@ -82,6 +82,7 @@ class Abandoned(msgspec.Struct, frozen=True):
 class Status(msgspec.Struct, frozen=True):
     """What a process tells its supervisor.
 
+    "ready" means that its code has started, whether or not it reaches the cluster.
     "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
     that the cluster instructed it to exit or its queues are empty. "retiring" asks for a
     replacement while it finishes its jobs, and "leaving" names the handlers that end only when it

@@ -34,6 +34,7 @@ from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
 from timeball.client.worker.hosting.link import EXIT_S, Abandoned, Status, SupervisorLink
 from timeball.client.worker.hosting.locations import innermost, summary
+from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.hosting.until_empty import stop_when_empty
 from timeball.client.worker.session import Session
@@ -61,7 +62,7 @@ class StopTimeouts(NamedTuple):
 
 
 class HostedWorker(Worker):
-    """A worker whose signals `WorkerProcess` handles."""
+    """The worker of a program. It logs its readiness, and `WorkerProcess` handles its signals."""
 
     _probe: Probe | None = None
     until_empty = False
@@ -96,7 +97,11 @@ class HostedWorker(Worker):
         return session
 
     def _start(self) -> Session:
+        self._declarer.max_claim_delay_s = MAX_CLAIM_DELAY_S
         session = super()._start()
+        urls = self.client.connection_settings.urls
+        readiness = asyncio.create_task(log_readiness(session, self.name, urls))
+        session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:
             self._probe.watch(session, self._queues)
         if self.until_empty:
@@ -141,7 +146,7 @@ class WorkerProcess:
         worker: HostedWorker,
         startup: Sequence[Hook],
         shutdown: Sequence[Hook],
-        ready: Callable[[], None],
+        started: Callable[[], None],
     ) -> None:
         """Raises `WorkerStartError` if a start-up hook fails, and what `Worker.run` raises."""
         loop = asyncio.get_running_loop()
@@ -155,7 +160,7 @@ class WorkerProcess:
                 if not self._signalled:
                     self._worker, self._session = worker, worker.begin(self._drain_ms)
                     self._watch_for_stuck_handlers(self._session)
-                    ready()
+                    started()
                     await self._session.task
                     if self._link is not None and not (self._signalled or self._recycled):
                         self._link.send(Status("terminated"))

@@ -174,15 +174,14 @@ def run_worker(
                 worker.leave_outboxes()
             await check_schedules(connection, periodic)
 
-            def ready() -> None:
+            def started() -> None:
                 settle_logging()
-                log.info("worker %s is ready (process %d)", worker.name, os.getpid())
                 if link is not None:
                     link.send(Status("ready", directories=source_directories() if reload else []))
 
             startup = [*on_startup, *application.startup]
             with working_with(client, owns_process=True):
-                await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
+                await process.run(worker, startup, [*on_shutdown, *application.shutdown], started)
 
     try:
         application = discover([tasks] if isinstance(tasks, App) else tasks, queues=queues)

@@ -208,9 +208,10 @@ async def test_terminated_worker_process_is_not_replaced(project):
 
 
 async def test_a_worker_that_the_cluster_refuses_is_not_restarted(project):
+    project.write(TASKS + "print('a process starts')\n")
     worker = await project.run(f"worker tasks --max-jobs 9 --tag {'x' * 65}")
     assert await worker.exit_code() == 1
-    assert worker.output.count("is ready") == 1
+    assert worker.output.count("a process starts") == 1
     assert re.match("Error: .*tags", worker.output.splitlines()[-1])
 
 

@@ -114,9 +114,30 @@ async def test_a_worker_without_its_cluster_is_live_but_not_ready(project):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{closed.getsockname()[1]}"
-        await project.run(f"worker --exec true --url {url} --health {health.address}")
+        worker = await project.run(f"worker --exec true --url {url} --health {health.address}")
+        await worker.expect(f"WARNING .* is waiting for the cluster at {url}")
+        assert "is ready" not in worker.output
         await health.expect("/readyz", 503, "the cluster")
         await health.expect("/healthz", 200)
+
+
+SLOW_DECLARATION = """
+import asyncio
+declare = Client.declare_tasks
+
+async def slowly(*args):
+    await asyncio.sleep(0.5)
+    return await declare(*args)
+
+Client.declare_tasks = slowly
+"""
+
+
+async def test_a_task_can_be_called_by_name_once_its_worker_is_ready(project):
+    project.write(TASKS + SLOW_DECLARATION)
+    [pid] = await (await project.run("worker tasks")).ready()
+    job = await project.client.enqueue_task("work", {}, queue=project.queue)
+    assert await project.result(job.execution_id) == pid
 
 
 async def test_recycling_replaces_a_busy_process_at_once_and_keeps_the_counters(project):

@@ -64,6 +64,14 @@ RULES = (
         ["test_limit_holds_from_the_first_job_even_if_the_declaration_is_delayed"],
     ),
     Mutant(
+        "ready-before-declared",
+        "A worker says that it is ready only after its declarations.",
+        "client/worker/hosting/readiness.py::log_readiness",
+        "await session.declarer.wait_until_settled()",
+        "pass",
+        ["test_a_worker_is_not_ready_until_it_has_declared"],
+    ),
+    Mutant(
         "declaration-old-wins",
         "An old worker does not undo a change.",
         f"{RECONCILE}.plan",

@@ -13,6 +13,7 @@ import msgspec
 from timeball.client.handlers.outcomes import is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.worker.hosting.health.metrics import OTHER, ProcessCounters
+from timeball.client.worker.hosting.readiness import why_not_ready
 from timeball.client.worker.lease import Lease, Outcome
 from timeball.client.worker.session import Session
 from timeball.client.worker.shared import QueueOptions
@@ -126,8 +127,8 @@ class Probe:
         for queue, fetcher in session.fetchers.items():
             if stuck.count(queue) >= fetcher.slots.concurrency:
                 return ProcessCondition(f"all slots of queue {queue!r} are stuck", live=False)
-        if session.registration.problem:
-            return ProcessCondition(session.registration.problem)
+        if problem := why_not_ready(session):
+            return ProcessCondition(problem)
         for queue, fetcher in session.fetchers.items():
             if fetcher.error is not None:
                 return ProcessCondition(f"cannot claim from queue {queue!r}: {fetcher.error}")
