@@ -76,7 +76,7 @@ def _logged(method: Method) -> Method:
         if calling_execution() is None and not ON_CHANGE:
             return await method(client, *args, **kwargs)
 
-        def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Awaitable[Any]:
+        def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
             return method(client, *args, **kwargs)
 
         is_transactional = getattr(client, "is_transactional", False)  # a handle has none
