@@ -363,4 +363,4 @@ def from_problem(problem: Problem) -> TimeballError:
 
 
 class IncompleteHistoryWarning(UserWarning):
-    """The responding node lacks part of the history, so some executions may be missing."""
+    """A node lacks part of the history, so executions or audit entries may be missing."""

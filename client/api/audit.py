@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import AsyncIterator
 
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
-from timeball.client.definitions.times import Time
+from timeball.client.definitions.times import Time, caller_level
+from timeball.client.errors import IncompleteHistoryWarning
 from timeball.client.messages import Consistency
 
 
@@ -31,6 +33,9 @@ class AuditCalls(BaseClient):
     ) -> AsyncIterator[messages.AuditEntry]:
         """Iterate over the audit entries that match every filter, newest first.
 
+        Issues an `IncompleteHistoryWarning` that says what a full log has dropped, if any of that
+        may have matched.
+
         Args:
             actor: The name of an API key or a person.
             action: A part of the action's name in any case, such as "cancel" or "reveal".
@@ -49,6 +54,19 @@ class AuditCalls(BaseClient):
         query = {"actor": actor, "action": action, "target": target, "queue": queue, "job": job}
         rest = {"at_after": at_after, "at_before": at_before, "limit": page_size}
         pages = self._pages("/v1/audit", messages.AuditPage, query | rest, consistency, min_index)
+        warned = False
         async for page in pages:
+            if page.dropped and not warned:
+                lost, warned = "; ".join(map(_describe, page.dropped)), True
+                message = f"the audit log was full, and dropped {lost}"
+                warnings.warn(message, IncompleteHistoryWarning, stacklevel=caller_level())
             for entry in page.entries:
                 yield entry
+
+
+def _describe(dropped: messages.DroppedAuditEntries) -> str:
+    what = (
+        f"{dropped.count or 'some'} {dropped.action} {'entry' if dropped.count == 1 else 'entries'}"
+    )
+    actors = ", ".join(actor or "anonymous" for actor in dropped.actors)
+    return f"{what}{actors and f' of {actors}'} from {dropped.first_at} to {dropped.last_at}"

@@ -17,7 +17,7 @@ class AuditEntry(Answer, frozen=True, kw_only=True):
     """The name of an API key or a person. Empty if the cluster requires no keys."""
     actor_kind: Literal["key", "person", "anonymous"]
     action: str
-    """The endpoint's operation id, such as `cancelJob`, or `revealArguments`."""
+    """The endpoint's operation id, such as `cancelJob`, `revealArguments`, or one of a restore."""
     target: str
     """The id or name that the request gave, if any."""
     detail: str
@@ -28,12 +28,26 @@ class AuditEntry(Answer, frozen=True, kw_only=True):
     """The jobs that the action changed or created, and the one that it named."""
 
 
+class DroppedAuditEntries(Answer, frozen=True, kw_only=True):
+    """All entries of one action that the log has dropped because it was full."""
+
+    action: str
+    count: int | None
+    """Null if some of them may be in queues that the caller may not see."""
+    first_at: str
+    last_at: str
+    actors: tuple[str, ...]
+    """Empty if there were more than eight, or if `count` is null."""
+
+
 class AuditPage(Answer, frozen=True):
     """One page of entries, newest first. It may be short or empty and still have a `cursor`."""
 
     entries: list[AuditEntry]
     cursor: str | None
     applied_index: int
+    dropped: tuple[DroppedAuditEntries, ...] = ()
+    """The actions whose dropped entries may have matched the search."""
 
 
 class NodeAction(Request, frozen=True):

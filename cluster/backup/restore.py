@@ -19,9 +19,13 @@ from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataSto
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.schema.audit import DEFAULT_RETENTION, RESTORE, AuditNote
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
+from timeball.cluster.state.schema.feature_levels import AUDIT_LOG
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
+    AnyOperation,
+    Audited,
     Release,
     StopBulk,
     encode_entry,
@@ -80,7 +84,7 @@ def _try(add: Callable[[bytes], None], chunk: bytes) -> Exception | None:
 def fence_old_cluster(state: StateMachine, generation: int) -> int:
     """Skip ahead in the log and void the old cluster's tokens. Return how many were voided.
 
-    It also stops the running bulk actions.
+    It also stops the running bulk actions, and adds an audit entry.
     Raises BadBackup if the log index would leave too little room below `MAX_LOG_INDEX`.
     """
     index = state.applied_index + generation * INDEX_GAP
@@ -92,7 +96,12 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
     holds = [(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)]
     # The backup may be restored in order to undo one of them.
     stops = [StopBulk(one, "stopped by a restore") for one in state.bulk_actions.running]
-    applied = state.apply(index, encode_entry(state.log_time_ms, [Release(holds), *stops]))
+    changes: list[AnyOperation] = [Release(holds), *stops]
+    if state.level >= AUDIT_LOG:
+        retention = state.audit.retention if state.audit.size else DEFAULT_RETENTION
+        note = AuditNote(retention, detail=f"index={state.applied_index} generation={generation}")
+        changes.append(Audited("", RESTORE, note=note))
+    applied = state.apply(index, encode_entry(state.log_time_ms, changes))
     if applied.halt is not None:
         raise BadBackup(applied.halt)
     return len(holds)

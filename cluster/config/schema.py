@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from timeball.client.messages import ApiKeyRole, QueueName
 from timeball.client.runtime.logs import LogLevel
+from timeball.cluster.state.schema.audit import DEFAULT_RETENTION
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 Name = QueueName
@@ -44,8 +45,8 @@ class LimitsSection(ConfigSection, frozen=True):
     keep_finished_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
     keep_dead: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
     keep_dead_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
-    keep_audit_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = 366 * 86_400_000
-    keep_audit_bytes: Annotated[int, Meta(ge=65_536, le=2**30)] = 67_108_864
+    keep_audit_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = DEFAULT_RETENTION.keep_ms
+    keep_audit_bytes: Annotated[int, Meta(ge=65_536, le=2**30)] = DEFAULT_RETENTION.max_bytes
     idempotency_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 86_400_000
     idempotency_max_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 30 * 86_400_000
     idempotency_keys: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000

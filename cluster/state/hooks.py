@@ -42,3 +42,5 @@ class Feature:
     sections: tuple[Section, ...] = ()
     rewind: Callable[[Store, int], None] | None = None
     """Sets its stored log times back to `Store.log_time_ms`. It gets the log time from before."""
+    on_start: Callable[[Store], None] | None = None
+    """Called when a new leader has started, and when the feature level has risen."""

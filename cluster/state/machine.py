@@ -168,6 +168,7 @@ def _lead(store: Store, operation: operations.Lead) -> str | None:
         if not 0 <= getattr(settings, name) <= bounds.MAX_SETTING:
             return f"{name} must be between 0 and {bounds.MAX_SETTING}; settings unchanged"
     store.settings = settings
+    _start_features(store)
     return None
 
 
@@ -177,7 +178,14 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     store.level = operation.level
     if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
         queues.drop_default_bursts(store)
+    _start_features(store)
     return True
+
+
+def _start_features(store: Store) -> None:
+    for feature in FEATURES:
+        if feature.on_start is not None:
+            feature.on_start(store)
 
 
 def _apply_once(store: Store, operation: operations.Idempotent) -> Recorded:

@@ -17,6 +17,7 @@ from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ChangeStatus
 
 ADMIN = "tb_the-key-in-the-configuration-file"
+PERSON = "ada@example.com"
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
 
@@ -35,6 +36,16 @@ class AuthNodes(Nodes):
     def __init__(self, names="a"):
         super().__init__(names)
         self._config += auth_table()
+
+    def with_person(self, directory, role="admin") -> str:
+        """Before `start`, set up single sign-on. Returns the token of `PERSON`."""
+        from support.sign_on import Provider  # its libraries are slow to import
+
+        provider, keys = Provider(), directory / "keys.json"
+        provider.publish(keys)
+        grant = f"[[auth.sso.grants]]\npeople = ['{PERSON}']\nrole = '{role}'\n"
+        self._config += provider.table(keys, grants=grant)
+        return provider.token("ada")
 
     async def ask(self, key, method, target, body=None, *, node=None, **headers) -> Reply:
         """Send one request, by default to the leader. Underscores in headers stand for dashes."""

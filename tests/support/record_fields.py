@@ -189,6 +189,9 @@ def sample_states():
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
+    for action, admins_only in (("takeBackup", True), ("pauseQueue", False)):  # both are dropped
+        too_large = AuditNote(AuditRetention(60_000, 1), job=1, admins_only=admins_only)
+        busy.apply(Audited("ops", action, note=too_large))
     note = AuditNote(AuditRetention(60_000, 9_000), True, "why", admins_only=True)
     busy.apply(
         Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)

@@ -15,27 +15,32 @@ from functools import cached_property
 from typing import cast
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from timeball.client.messages import clip
 from timeball.cluster.api.auth.permissions import Principal
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.operations import AdminOperation, Audited, Operation
+from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.wire.ids import encode_execution_id, job_id_in
 
 _SHOWN = frozenset(
     """
-    action burst children delay_ms drain dry_run error_type executions expires_after_ms expires_at
-    expression filter force from from_checkpoint interval_ms job_id key limits max_bytes
-    max_concurrency max_concurrency_per_key max_pending missed name paused per_ms priority prune
-    queue queues rate_limit reason reset roles schedule start state tag task time_zone timeout_ms
-    to to_queue type until
+    action app archive_keep_ms archive_max_bytes at burst catch_up children condition deadline_ms
+    delay_ms drain dry_run error_type executions expires_after_ms expires_at expression filter
+    for_ms force from from_checkpoint interval_ms jitter_ms job_id key kind limits max_attempts
+    max_bytes max_concurrency max_concurrency_per_key max_pending max_runs missed module name
+    overlap paused per_ms priority prune queue queues rate_limit reason removed reset retry roles
+    rules schedule start state tag task time_zone timeout_ms times_ms to to_queue type until
     """.split()  # noqa: SIM905 — one word per line would take a page
 )
 _MAX_VALUE_BYTES = 4_096
 _MAX_DETAIL_CHARS = 1_000
+_REMOVED: dict[str, object] = {"removed": True}
 _OPERATOR_ROLES = frozenset({"operate", "admin"})
 
 
@@ -46,6 +51,8 @@ class AuditRule:
     action: str
     operators_only: bool = False
     """Whether requests with the API keys of programs are left out."""
+    people_only: bool = False
+    """Whether requests with any API key are left out. They get no `Auditor`."""
     admins_only: bool = False
     """Whether only an admin of the whole cluster sees the entries."""
     emits_event: bool = False
@@ -71,6 +78,9 @@ class Auditor:
         is_operator = is_person or (principal is not None and principal.roles & _OPERATOR_ROLES)
         if rule.operators_only and not is_operator:
             return operation
+        is_newer = rule.people_only or isinstance(operation, operations.SendRow)
+        if is_newer and level < feature_levels.AUDITED_PEOPLE:
+            return operation
         of_keys = isinstance(operation, operations.CreateApiKey | operations.RevokeApiKey)
         emits_event = (emits_event or rule.emits_event) and (principal is not None or of_keys)
         parameters = self._request.parameters
@@ -82,11 +92,19 @@ class Auditor:
             operation,
         )
         if level >= feature_levels.AUDIT_LOG:
-            return msgspec.structs.replace(audited, note=self._note(is_person, emits_event))
+            return replace(audited, note=self._note(operation, is_person, emits_event))
         has_event = emits_event and level >= feature_levels.ADMIN_EVENTS
         return audited if has_event and isinstance(operation, AdminOperation | None) else operation
 
-    def _note(self, is_person: bool, emits_event: bool) -> AuditNote:
+    def record_lease(self, job: Job, token: int) -> None:
+        """Add one entry for a lease, after the dispatcher has committed it."""
+        audited = self.wrap(None)
+        if isinstance(audited, Audited) and audited.note is not None:
+            audited = replace(audited, note=replace(audited.note, job=job.id, queues=(job.queue,)))
+            # No client's request id contains a line break.
+            self._services.propose(operations.Idempotent(f"\nlease {token}", b"", audited))
+
+    def _note(self, operation: Operation | None, is_person: bool, emits_event: bool) -> AuditNote:
         limits, parameters = self._services.settings.limits, self._request.parameters
         scope = None if self._principal is None else self._principal.scope
         job = 0
@@ -95,7 +113,7 @@ class Auditor:
         return AuditNote(
             AuditRetention(limits.keep_audit_ms, limits.keep_audit_bytes),
             is_person,
-            self._detail,
+            clip(" ".join(_describe(_declared_by(operation) | self._fields)), _MAX_DETAIL_CHARS),
             job,
             () if scope is None else scope.patterns,
             self.rule.admins_only,
@@ -103,7 +121,7 @@ class Auditor:
         )
 
     @cached_property
-    def _detail(self) -> str:
+    def _fields(self) -> dict[str, object]:
         request, fields = self._request, {}
         codec = msgspec.json if request.body_format == "json" else msgspec.msgpack
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
@@ -111,7 +129,7 @@ class Auditor:
                 for name, raw in codec.decode(request.body, type=dict[str, msgspec.Raw]).items():
                     is_shown = name in _SHOWN and len(raw) <= _MAX_VALUE_BYTES
                     fields[name] = codec.decode(raw) if is_shown else msgspec.UNSET
-        return clip(" ".join(_describe(fields)), _MAX_DETAIL_CHARS)
+        return fields
 
 
 def _describe(fields: dict[str, object], prefix: str = "") -> Iterator[str]:
@@ -121,8 +139,52 @@ def _describe(fields: dict[str, object], prefix: str = "") -> Iterator[str]:
             yield from _describe(value, f"{prefix}{name}.")
         elif name in _SHOWN and all(isinstance(one, str | int | float | None) for one in items):
             yield f"{prefix}{name}={json.dumps(value, ensure_ascii=False, separators=(',', ':'))}"
+        elif name == "rules" and isinstance(value, list):
+            for rule in value:
+                yield from _describe(rule if isinstance(rule, dict) else {}, prefix)
         elif value is not None:
             yield f"{prefix}{name}"
+
+
+def _declared_by(operation: Operation | None) -> dict[str, object]:
+    """Return the values of the one thing, among those of its request, that an operation sets."""
+    match operation:
+        case operations.DeclareLimit():
+            return {"app": operation.app, **_values_of(operation.allowance)}
+        case operations.DeclareQueue():
+            return {"app": operation.app, **(_values_of(operation.limits) or _REMOVED)}
+        case operations.DeclareTask(task):
+            return {"app": task.app, "queue": task.queue} if task.fingerprint else _REMOVED
+        case operations.DeclareJob():
+            return {"module": operation.declaration.module, **_values_of_job(operation.job)}
+        case operations.PutJob() | operations.SendRow(schedule=NamedChange()):
+            return _values_of_job(operation.job)
+    return {}
+
+
+def _values_of_job(job: operations.NewJob | None) -> dict[str, object]:
+    if job is None:
+        return _REMOVED
+    values = _values_of(job) | ({} if job.options is None else _values_of(job.options))
+    return values if job.timetable is None else values | {"schedule": _values_of(job.timetable)}
+
+
+def _values_of(record: msgspec.Struct) -> dict[str, object]:
+    """Return the `_SHOWN` fields of a stored record that differ from their defaults."""
+    defaults = dict(
+        zip(record.__struct_fields__[::-1], record.__struct_defaults__[::-1], strict=False)
+    )
+    return {
+        name: _as_builtin(value)
+        for name, value in asdict(record).items()
+        if name in _SHOWN and value != defaults.get(name, 0)
+    }
+
+
+def _as_builtin(value: object) -> object:
+    if isinstance(value, tuple):
+        return [_as_builtin(item) for item in value]
+    return _values_of(value) if isinstance(value, msgspec.Struct) else value
 
 
 def _target_of(operation: Operation | None) -> str:
@@ -132,7 +194,9 @@ def _target_of(operation: Operation | None) -> str:
             return operation.key.name
         case operations.SendMessage():
             return encode_execution_id(str(operation.job), operation.nominal_ms)
-        case operations.DeclareJob():
+        case operations.SendRow() if operation.schedule:
+            return operation.schedule.name
+        case operations.DeclareJob() | operations.DeclareTask():
             return operation.declaration.name
         case operations.DeclareQueue():
             return operation.queue

@@ -53,7 +53,7 @@ class ApiCall(ScopedCall):
         """The query parameters that were given, all of them declared. Read-only."""
         self._decoder: Final = decoder
         self.auditor = None if audit is None else Auditor(audit, services, request)
-        """None if the endpoint is not audited."""
+        """None if the request is not audited."""
 
     def audited(self, operation: AnyOperation, emits_event: bool = False) -> AnyOperation:
         """Return an operation with its audit entry, if the request gets one."""
@@ -66,6 +66,19 @@ class ApiCall(ScopedCall):
     def propose(self, operation: AnyOperation) -> InlineFuture[Any]:
         """Propose an operation within the caller's queues, together with its audit entry."""
         return super().propose(self.audited(operation))
+
+    @property
+    def proposer(self) -> Callable[[AnyOperation], InlineFuture[Any]]:
+        """Like `propose`, for an operation whose queues the handler has checked itself."""
+        return self.services.propose if self.auditor is None else self._propose_audited
+
+    def _propose_audited(self, operation: AnyOperation) -> InlineFuture[Any]:
+        return self.services.propose(self.audited(operation))
+
+    @property
+    def is_person(self) -> bool:
+        """Whether the caller has signed in, rather than sent an API key."""
+        return self.principal is not None and self.principal.is_person
 
     @property
     def key_name(self) -> str:
@@ -161,6 +174,7 @@ class BoundHandler:
         self._bodies: Final = ByteSemaphore(DECODED_BODY_BYTES) if keeps_body else None
         self._paged: Final = query_names is not None and "cursor" in query_names
         self._audit: Final = audit
+        self._audit_of_keys: Final = None if audit is None or audit.people_only else audit
         self._decoder: Final = decoder
 
     def handle(self, request: Request) -> Deferred | Awaitable[Answer]:
@@ -168,7 +182,11 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        call = ApiCall(self._services, request, query, self._decoder, self._audit)
+        principal = cast("Principal | None", request.principal)
+        audit = (
+            self._audit if principal is not None and principal.is_person else self._audit_of_keys
+        )
+        call = ApiCall(self._services, request, query, self._decoder, audit)
         begun = self._handler(call)
         if isinstance(begun, Deferred):
             return begun

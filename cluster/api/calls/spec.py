@@ -145,9 +145,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """If false, a missing body is decoded as `body()`."""
     idempotent: bool = False
     """Whether the handler proposes through `writes.Write`."""
-    audit: Literal["default", "always", "operators", "never"] = "default"
-    """Whose requests the audit log records. By default everyone's, if it is a `write` that is not
-    for workers alone. `operators` are people, and API keys with the role operate or admin."""
+    audit: Literal["default", "always", "operators", "people", "never"] = "default"
+    """Whose requests the audit log records. By default everyone's for a `write`, but only those of
+    people if it is for workers. `operators` are people, and keys with the role operate or admin."""
     prefers_leader: bool = False
     """For a read: followers forward it while there is a leader, which knows more."""
     long_poll: bool = False
@@ -168,12 +168,12 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def audit_rule(self) -> AuditRule | None:
         """How its requests are audited; None if they are not."""
-        by_default = self.kind == "write" and self.permission is not WORK
-        if self.audit == "never" or (self.audit == "default" and not by_default):
+        if self.audit == "never" or (self.audit == "default" and self.kind != "write"):
             return None
         return AuditRule(
             self.id,
             operators_only=self.audit == "operators",
+            people_only=self.audit == "people" or self.permission is WORK,
             admins_only=self.permission is ADMIN_CLUSTER,
             emits_event=self.is_admin_action or self.audit == "operators",
             has_body=self.body is not None,

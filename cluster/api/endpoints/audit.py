@@ -19,7 +19,7 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import Span
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import LIMIT_GRANT, in_scope
-from timeball.cluster.state.schema.audit import Affected, AuditEntry
+from timeball.cluster.state.schema.audit import REVEAL, Affected, AuditEntry, DroppedEntries
 from timeball.cluster.state.schema.operations import Audited
 from timeball.cluster.wire.query import (
     CURSOR,
@@ -32,7 +32,7 @@ from timeball.cluster.wire.query import (
 )
 from timeball.cluster.wire.timestamps import render_timestamp
 
-_REVEAL = AuditRule("revealArguments")
+_REVEAL = AuditRule(REVEAL)
 _SAME_REVEAL_MS = 3_600_000
 """A caller that reads a job again within this time, as one that polls does, adds no entry."""
 _MAX_SCANNED = 5_000
@@ -67,6 +67,18 @@ class _Filter:
             and self.span.holds(entry.time_ms)
             and (self.queue is None or _reaches(entry, self.queue))
             and (self.job is None or any(self.job in part.jobs for part in entry.affected))
+        )
+
+    def may_admit(self, dropped: DroppedEntries) -> bool:
+        """Whether one of these entries may have matched. Their targets are not known."""
+        actors, queues, is_bulk = dropped.actors, dropped.queues, dropped.action == "startBulk"
+        return (
+            (self.actor is None or actors is None or self.actor in actors)
+            and self.action in dropped.action.lower()
+            and dropped.first_ms < self.span.before_ms
+            and dropped.last_ms >= self.span.from_ms
+            and (self.queue is None or queues is None or is_bulk or in_scope(queues)(self.queue))
+            and (self.job is None or is_bulk or self.job <= dropped.max_job)
         )
 
 
@@ -111,7 +123,9 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
         if wanted.admits(entry) and (seen := _visible(call, entry)) and wanted.admits(seen):
             found.append(_render(seen))
             job_ids += len(found[-1].job_ids)
-    return messages.AuditPage(found, next_cursor, services.applied_index)
+    summaries = [_visible_summary(call, one) for one in services.state.audit.dropped.values()]
+    dropped = tuple(_render_summary(one) for one in summaries if one and wanted.may_admit(one))
+    return messages.AuditPage(found, next_cursor, services.applied_index, dropped)
 
 
 def _bulk_parts(call: ApiCall, job_id: int | None) -> dict[str, Affected]:
@@ -131,6 +145,28 @@ def _visible(call: ApiCall, entry: AuditEntry) -> AuditEntry | None:
     if len(parts) == len(entry.affected):
         return entry
     return replace(entry, target="", detail="", affected=parts) if parts else None
+
+
+def _visible_summary(call: ApiCall, dropped: DroppedEntries) -> DroppedEntries | None:
+    """A summary that includes other queues than the caller's is shown without count and actors."""
+    if dropped.admins_only and not call.may(permissions.ADMIN_CLUSTER):
+        return None
+    if call.scope is None:
+        return dropped
+    own = dropped.queues and tuple(x for x in dropped.queues if _may_see(call, Affected((x,))))
+    if own and own == dropped.queues:
+        return dropped
+    return None if own == () else replace(dropped, count=0, actors=None, queues=own)
+
+
+def _render_summary(dropped: DroppedEntries) -> messages.DroppedAuditEntries:
+    return messages.DroppedAuditEntries(
+        action=dropped.action,
+        count=dropped.count or None,
+        first_at=render_timestamp(dropped.first_ms),
+        last_at=render_timestamp(dropped.last_ms),
+        actors=dropped.actors or (),
+    )
 
 
 def _may_see(call: ApiCall, part: Affected) -> bool:

@@ -35,7 +35,7 @@ from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
-from timeball.cluster.services.node import PARTLY_APPLIED, Services
+from timeball.cluster.services.node import PARTLY_APPLIED
 from timeball.cluster.state.model.records import payload_of
 from timeball.cluster.state.schema import operations
 from timeball.cluster.wire.ids import encode_execution_id
@@ -77,6 +77,9 @@ class _PendingClaim(Deferred):
             if is_others or first.execution.job.queue != claim.queue:
                 raise request_id_reused()  # the leases stay with the claim that got them
             reserved = attempt.reserved
+            if self._call.auditor is not None:
+                for lease in leases:
+                    self._call.auditor.record_lease(lease.execution.job, lease.token)
             if not self._loads:
                 leases = [lease for lease in leases if not self._fails_if_stored(lease)]
         if self._claim.prefetch:
@@ -204,18 +207,18 @@ async def _withdraw(call: ApiCall, request_ids: Iterable[str]) -> HandlerResult:
     for request_id in dict.fromkeys(request_ids):
         held += services.state.remembered_claim(call.scoped(request_id)) or ()
         if len(held) >= messages.MAX_BATCH:
-            results += await _release(services, held, results)
+            results += await _release(call, held, results)
             held = []
-    results += await _release(services, held, results)
+    results += await _release(call, held, results)
     return HandlerResult(messages.Reports(results=results))
 
 
 async def _release(
-    services: Services, held: list[Hold], earlier: Sequence[messages.Report]
+    call: ApiCall, held: list[Hold], earlier: Sequence[messages.Report]
 ) -> list[messages.Report]:
     """Release leases. An error after `earlier` releases makes the request's outcome unknown."""
     try:
-        verdicts = await report_all(services.propose, operations.Release, held)
+        verdicts = await report_all(call.proposer, operations.Release, held)
     except Exception as error:
         if not earlier:
             raise

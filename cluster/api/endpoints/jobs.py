@@ -102,7 +102,7 @@ class PendingCreate(Deferred):
         warnings: list[str] | None = None,
     ) -> None:
         operation = operations.CreateJobs(request_id, [parsed.job], checksum)
-        super().__init__(call.services.propose(call.audited(operation)))
+        super().__init__(call.proposer(operation))
         self._call = call
         self._recurs = parsed.recurs
         self._over = parsed.over
@@ -123,7 +123,7 @@ class PendingCreate(Deferred):
     "/v1/jobs",
     summary="Create a job",
     permission=permissions.SUBMIT,
-    audit="never",
+    audit="people",
     body=messages.NewJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={
@@ -166,7 +166,7 @@ def _propose_job(call: ApiCall) -> PendingCreate:
     "/v1/jobs/batch",
     summary="Create up to 1,000 jobs",
     permission=permissions.SUBMIT,
-    audit="never",
+    audit="people",
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},
@@ -216,7 +216,7 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
     for number, part in enumerate(_split(jobs)):
         part_id, first_part = _part_id(request_id, number), request_id if number else ""
         operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
-        batch.proposed.append(services.propose(sharing_settings(operation, services.state.level)))
+        batch.proposed.append(call.proposer(sharing_settings(operation, services.state.level)))
         batch.sizes.append(len(part))
     return batch
 

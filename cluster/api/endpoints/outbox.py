@@ -75,13 +75,13 @@ _SCHEDULE_REFUSALS = {
     "/v1/outbox/send",
     summary="Create the job or workflow of each outbox row, unless the row has one",
     permission=permissions.SUBMIT,
-    audit="never",
     body=messages.OutboxRows,
     replies={200: Reply(messages.RowsSent, "One result per row, in order.")},
     problems=(Conflict,),
 )
 async def send_outbox_rows(call: ApiCall) -> HandlerResult:
     services = call.services
+    enqueue = call.proposer if call.is_person else services.propose  # not audited for API keys
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
     proposed: dict[int, InlineFuture[Any]] = {}
@@ -103,22 +103,22 @@ async def send_outbox_rows(call: ApiCall) -> HandlerResult:
                 if isinstance(outcome, tuple):
                     change, job = outcome
                     send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
-                    proposed[place] = services.propose(send)
+                    proposed[place] = call.proposer(send)
             elif isinstance(outcome, ParsedJob):
                 jobs[place] = outcome
                 after = _previous_submit(latest, row.key, outcome.job)
                 send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
-                proposed[place] = services.propose(send)
+                proposed[place] = enqueue(send)
             elif isinstance(outcome, _ParsedMessage):
                 jobs[place], name = outcome.parsed, f"key {outcome.parsed.job.idempotency_key}"
                 after, latest[name] = latest.get(name, ""), row.key
                 send = operations.SendRow(
                     row.key, body.seen_index, after=after, message=outcome.send
                 )
-                proposed[place] = services.propose(send)
+                proposed[place] = enqueue(send)
             elif isinstance(outcome, operations.CreateWorkflow):
                 send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
-                proposed[place] = services.propose(send)
+                proposed[place] = enqueue(send)
             outcomes.append(outcome)
             if services.time_slice.clock() >= services.time_slice.ends_s:
                 await services.time_slice.yield_now()
@@ -261,7 +261,7 @@ def _holds_most_rows(services: Services) -> bool:
     "/v1/outbox/release",
     summary="Let the cluster forget outbox rows that are marked as sent",
     permission=permissions.SUBMIT,
-    audit="never",
+    audit="people",
     body=messages.RowKeys,
     replies={200: Reply(messages.RowsReleased, "The keys are released.")},
     problems=(Conflict,),
@@ -269,5 +269,5 @@ def _holds_most_rows(services: Services) -> bool:
 async def release_outbox_rows(call: ApiCall) -> HandlerResult:
     body: messages.RowKeys = call.body()
     call.services.require_level(feature_levels.OUTBOX, "the outbox")
-    await call.services.propose(operations.ReleaseRows(body.keys))
+    await call.proposer(operations.ReleaseRows(body.keys))
     return HandlerResult(messages.RowsReleased(call.services.state.applied_index))

@@ -254,6 +254,7 @@ _declare_report(
     "/v1/executions/heartbeat",
     summary="Extend leases (batch)",
     permission=permissions.WORK,
+    audit="never",
     body=messages.Heartbeats,
     replies={200: Reply(messages.HeartbeatAnswers, "One verdict per item, in order.")},
 )
@@ -269,6 +270,7 @@ async def heartbeat_executions(call: ApiCall) -> HandlerResult:
     "/v1/executions/{execution_id}/heartbeat",
     summary="Extend a lease",
     permission=permissions.WORK,
+    audit="never",
     body=messages.SingleBeat,
     replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
     problems=(Conflict, LeaseLost),
@@ -382,7 +384,7 @@ def _report(
                 left_out.append(place)
             else:
                 built.append(report)
-    pending = report_all(call.services.propose, operation, built)
+    pending = report_all(call.proposer, operation, built)
     return _with_unknown(pending, left_out) if left_out else pending
 
 

@@ -62,6 +62,7 @@ async def get_store(call: ApiCall) -> messages.StoreInfo:
     summary="Record a worker's object store for those of its apps and queues that have none",
     permission=permissions.WORK,
     kind="leader",
+    audit="people",
     body=messages.StoreClaim,
     replies={200: Reply(messages.StoreUses, "The stores of these apps and queues.")},
     problems=(Conflict, NotFound),
@@ -78,7 +79,7 @@ async def use_store(call: ApiCall) -> messages.StoreUses:
     known, users = services.state.store_uses, [(user.queue, user.app) for user in body.users]
     new = [StoreUse(*user, body.ids[0], body.store) for user in users if user not in known]
     if body.records and new and all(known[user].id in body.ids for user in users if user in known):
-        await services.propose(UseStores(new))
+        await call.proposer(UseStores(new))
     return _render_uses(filter(None, map(services.state.store_uses.get, users)))
 
 

@@ -79,7 +79,7 @@ async def list_tasks(call: ApiCall) -> messages.TaskList:
     "/v1/tasks/{task}/jobs",
     summary="Create a job of a declared task, with the task's options",
     permission=permissions.SUBMIT,
-    audit="never",
+    audit="people",
     body=messages.NewTaskJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={

@@ -52,7 +52,7 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
             refused.add(place)
         else:
             proposed.append(operations.Failure(job, nominal_ms, item.token, message=reason))
-    verdicts = iter(await report_all(services.propose, operations.Decline, proposed))
+    verdicts = iter(await report_all(call.proposer, operations.Decline, proposed))
     return messages.Reports(
         [
             messages.Report(item.execution_id, "stale", 409, refusal=_NO_OTHER_WORKER)

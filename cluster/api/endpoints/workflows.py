@@ -82,7 +82,7 @@ _PARENTS = number_parameter(
     "/v1/workflows",
     summary="Create a workflow: all its steps, or none",
     permission=permissions.SUBMIT,
-    audit="never",
+    audit="people",
     idempotent=True,
     body=messages.NewWorkflow,
     parameters=(IDEMPOTENCY_KEY_HEADER,),

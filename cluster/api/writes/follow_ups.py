@@ -61,7 +61,7 @@ async def complete_with_follow_ups(
     """
     services = call.services
     if invalid is not None:
-        return await _fail(services, success, invalid)
+        return await _fail(call, success, invalid)
     if call.is_large:
         await services.time_slice.wait_for_time()
     refusal = None
@@ -70,19 +70,19 @@ async def complete_with_follow_ups(
     except TimeballError as error:
         refusal = error
     if refusal is None:
-        result = await services.propose(operation)
+        result = await call.proposer(operation)
         if isinstance(result, ItemResult):
             return _earlier_refusal(services, success) or result
         specs = [*(item.jobs or ()), *(item.steps or {}).values()]
         refusal = refusal_error(services.state, result, [spec.queue for spec in specs])
-    if isinstance(refusal, Overloaded) and await _wait_for_room(services, success):
+    if isinstance(refusal, Overloaded) and await _wait_for_room(call, success):
         return ItemResult.NO_ROOM
-    return await _fail(services, success, refusal)
+    return await _fail(call, success, refusal)
 
 
-async def _wait_for_room(services: Services, success: operations.Success) -> bool:
+async def _wait_for_room(call: ApiCall, success: operations.Success) -> bool:
     """End the lease without using an attempt. Return False if it has waited too often."""
-    state = services.state
+    state = call.services.state
     execution = state.execution(success.job, success.nominal_ms)
     if execution is None or not execution.token or state.level < feature_levels.DRAINING_BUDGET:
         return False
@@ -92,7 +92,7 @@ async def _wait_for_room(services: Services, success: operations.Success) -> boo
         return False
     hold = (success.job, success.nominal_ms, success.token)
     wait = Suspension(*hold, (), _FIRST_WAIT_MS << waits, None, success.started_ms, success.output)
-    (verdict,) = await services.propose(operations.Suspend([wait]))
+    (verdict,) = await call.proposer(operations.Suspend([wait]))
     return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
 
 
@@ -127,8 +127,9 @@ async def _parse_jobs(call: ApiCall, specs: list[messages.NewJob]) -> list[opera
 
 
 async def _fail(
-    services: Services, success: operations.Success, refusal: TimeballError
+    call: ApiCall, success: operations.Success, refusal: TimeballError
 ) -> ItemResult | Refused:
+    services = call.services
     failure = operations.Failure(
         success.job,
         success.nominal_ms,
@@ -139,7 +140,7 @@ async def _fail(
         started_ms=success.started_ms,
         output=success.output,
     )
-    verdict: ItemResult = (await services.propose(operations.Fail([failure])))[0]
+    verdict: ItemResult = (await call.proposer(operations.Fail([failure])))[0]
     if verdict is ItemResult.ACCEPTED:
         return Refused(failure.message)
     attempt = _attempt_of(services, success)

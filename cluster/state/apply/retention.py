@@ -65,7 +65,7 @@ def trim(store: Store) -> None:
     if store.limits.size:
         store.limits.trim(now_ms, MAX_USES * steps)
     if store.audit.size:
-        store.audit.trim(now_ms, store.memory.limit // _AUDIT_PART, steps)
+        store.audit.trim(now_ms, store.memory.limit // _AUDIT_PART, steps, store.level)
     if store.instructions:
         _trim_instructions(store, steps)
     store.count_other_bytes()

@@ -7,22 +7,36 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from timeball.cluster.state.hooks import Feature, Rules, Section
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job, JobState
+from timeball.cluster.state.model.workflows import ID_PREFIX
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.api_keys import LIMIT_GRANT
-from timeball.cluster.state.schema.audit import Affected, AuditEntry, AuditNote, AuditRetention
-from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.audit import (
+    RESTORE,
+    START_AFTER_RESTORE,
+    Affected,
+    AuditEntry,
+    AuditNote,
+    AuditRetention,
+    DroppedEntries,
+)
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, Audited, Operation
+from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import (
     CancelStatus,
+    Changed,
     ChangeStatus,
     ItemResult,
     JobsCreated,
     TriggerStatus,
 )
+from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.store import Store, is_idle
 
 _Queues = tuple[str, ...]
@@ -35,6 +49,13 @@ _CHANGES: Mapping[type, tuple[int, ...]] = {
     WriteStatus: (WriteStatus.STORED,),
 }
 """The results that mean a change. So does a plain number, an id or a count, unless it is 0."""
+_REPORTS = (
+    operations.Succeed,
+    operations.Fail,
+    operations.Decline,
+    operations.Suspend,
+    operations.WriteCheckpoints,
+)
 _OF_LIMITS = (
     operations.DeclareLimit,
     operations.ConfigureLimit,
@@ -73,32 +94,31 @@ def _apply_with_entry(store: Store, audited: Audited, note: AuditNote, rules: Ru
     known = _queues_of_jobs(store, [*named, note.job])  # first, because a purge deletes them
     if isinstance(operation, operations.PurgeArchived):
         known = {item[0]: (item[3],) for item in operation.executions} | known
+    is_repeat = _repeats_rows(store, operation)
     result = None if operation is None else rules[type(operation)](store, operation)
-    if isinstance(result, list):
-        jobs = [job for job, one in zip(named, result, strict=True) if job and _is_change(one)]
-        if not jobs:
-            return result
-    elif isinstance(result, JobsCreated):
-        jobs = [one.job for one in result.jobs if _is_change(one) and not result.repeated]
-        if not jobs:
-            return result
-    elif result is None or _is_change(result):
-        jobs = named or [getattr(result, "job", 0)]
-    else:
+    if is_repeat:
         return result
-    jobs = [job for job in jobs if job]
+    effect = result
+    if isinstance(operation, operations.SendRow):
+        effect = _effect_of_row(store, operation, result)
+    if (jobs := _changed_jobs(named, effect)) is None:
+        return result
+    target = audited.target or (str(result) if isinstance(operation, operations.StartBulk) else "")
+    queues = _named_queues(store, operation) or note.queues
+    if isinstance(effect, WorkflowResult) and store.level >= feature_levels.AUDITED_PEOPLE:
+        target = target or f"{ID_PREFIX}{effect.id}"
+        queues = _queues_of_workflow(store, effect.id) or queues
     known |= _queues_of_jobs(store, jobs)
     parts: dict[_Queues, list[int]] = {}
     for job in jobs:
         parts.setdefault(known.get(job, note.queues), []).append(job)
     if not parts:
-        parts[_named_queues(store, operation) or note.queues] = []
+        parts[queues] = []
     if note.job and note.job not in jobs:
         parts.setdefault(known.get(note.job) or next(iter(parts)), []).append(note.job)
-    target = audited.target or (str(result) if isinstance(operation, operations.StartBulk) else "")
     log = store.audit
     entry = AuditEntry(
-        max(store.applied_index * NUMBERED_PER_ENTRY, log.entries[-1].id + 1 if log.entries else 0),
+        _next_id(store),
         store.log_time_ms,
         audited.key_name,
         note.is_person,
@@ -113,6 +133,42 @@ def _apply_with_entry(store: Store, audited: Audited, note: AuditNote, rules: Ru
     return result
 
 
+def _next_id(store: Store) -> int:
+    entries = store.audit.entries
+    return max(store.applied_index * NUMBERED_PER_ENTRY, entries[-1].id + 1 if entries else 0)
+
+
+def _changed_jobs(named: list[int], result: object) -> list[int] | None:
+    """Return the jobs that an operation has changed; None if it has changed nothing at all."""
+    if isinstance(result, list):
+        pairs = zip(named, result, strict=True)
+        return [job for job, one in pairs if job and _is_change(one)] or None
+    if isinstance(result, JobsCreated):
+        return [one.job for one in result.jobs if _is_change(one) and not result.repeated] or None
+    if result is None or _is_change(result):
+        return [job for job in named or [getattr(result, "job", 0)] if job]
+    return None
+
+
+def _repeats_rows(store: Store, operation: Operation | None) -> bool:
+    """The results of the outbox's operations do not show whether they are a repeat."""
+    if isinstance(operation, operations.ReleaseRows):
+        return all(key in store.outbox.released for key in operation.keys)
+    return isinstance(operation, operations.SendRow) and bool(store.outbox.find(operation.key))
+
+
+def _effect_of_row(store: Store, row: operations.SendRow, result: object) -> object:
+    """Return the result that the content of an outbox row would have had on its own."""
+    if not isinstance(result, RowReceipt):
+        return ChangeStatus.UNCHANGED
+    if result.is_workflow:
+        return WorkflowResult(ChangeStatus(result.status), result.id)
+    if row.schedule is not None:
+        job = store.names.get(row.schedule.name)
+        return Changed(ChangeStatus(result.status), 0 if job is None else job.id)
+    return Created(CreateStatus(result.status), result.id, result.nominal_ms)
+
+
 def _is_change(result: object) -> bool:
     status = getattr(result, "status", result)
     return status in _CHANGES[type(status)] if type(status) in _CHANGES else bool(status)
@@ -123,6 +179,15 @@ def _named_jobs(store: Store, operation: Operation | None) -> list[int]:
     if isinstance(operation, operations.CancelJobs):
         jobs = [store.jobs.get(job_id) for job_id in operation.jobs]
         return [job.id if job and _is_cancellable(job, operation.force) else 0 for job in jobs]
+    if isinstance(operation, _REPORTS):
+        return [item.job for item in operation.items]
+    if isinstance(operation, operations.Start | operations.Release):
+        return [hold[0] for hold in operation.holds]
+    if isinstance(operation, operations.SucceedWithFollowUps):
+        return [operation.success.job]
+    if isinstance(operation, operations.SendRow):
+        named = store.names.get(operation.schedule.name) if operation.schedule else None
+        return [] if named is None else [named.id]
     if isinstance(job_id := getattr(operation, "job", None), int):
         return [job_id]
     return [item[0] for item in getattr(operation, "executions", ())]
@@ -142,6 +207,11 @@ def _queues_of_jobs(store: Store, job_ids: list[int]) -> dict[int, _Queues]:
     return {job.id: queues_of(job) for job in map(store.jobs.get, job_ids) if job is not None}
 
 
+def _queues_of_workflow(store: Store, workflow_id: int) -> _Queues:
+    workflow = store.workflows.by_id.get(workflow_id)
+    return () if workflow is None else tuple(sorted(workflow.queues))
+
+
 def _named_queues(store: Store, operation: Operation | None) -> _Queues:
     """Return the queues, or the limit, of an operation that names no job."""
     if isinstance(operation, operations.ConfigureQueue | operations.DeclareQueue):
@@ -149,8 +219,9 @@ def _named_queues(store: Store, operation: Operation | None) -> _Queues:
     if isinstance(operation, _OF_LIMITS):
         return (LIMIT_GRANT + operation.name,)
     if isinstance(operation, operations.CancelWorkflow | operations.RetryWorkflow):
-        workflow = store.workflows.by_id.get(operation.workflow)
-        return () if workflow is None else tuple(sorted(workflow.queues))
+        return _queues_of_workflow(store, operation.workflow)
+    if isinstance(operation, operations.DeclareTask):
+        return (operation.declaration.queue,)
     if isinstance(operation, operations.StopBulk) and (
         bulk := store.bulk_actions.get(operation.action)
     ):
@@ -158,6 +229,22 @@ def _named_queues(store: Store, operation: Operation | None) -> _Queues:
     if isinstance(operation, operations.StartBulk) and (request := operation.request).queue:
         return tuple(sorted({request.queue, request.to_queue} - {""}))
     return ()
+
+
+def _record_start_after_restore(store: Store) -> None:
+    """A restore's own entry has the time of the backup, because all nodes must compute the same."""
+    entries = store.audit.entries
+    if store.level >= feature_levels.AUDITED_RESTORES and entries and entries[-1].action == RESTORE:
+        now = replace(entries[-1], id=_next_id(store), time_ms=store.log_time_ms)
+        store.audit.add(replace(now, action=START_AFTER_RESTORE))
+
+
+def _load_summary(store: Store, summary: DroppedEntries) -> str | None:
+    is_past = 0 <= summary.first_ms <= summary.last_ms <= store.log_time_ms
+    if not is_past or summary.action in store.audit.dropped:
+        return f"the summary of dropped {summary.action!r} entries is invalid or appears twice"
+    store.audit.put_summary(summary)
+    return None
 
 
 def _load(store: Store, record: AuditRetention | AuditEntry) -> str | None:
@@ -173,11 +260,21 @@ def _load(store: Store, record: AuditRetention | AuditEntry) -> str | None:
 
 def _records(store: Store) -> list[AuditRetention | AuditEntry]:
     log = store.audit
-    return [log.retention, *log.entries] if log.entries else []
+    return [log.retention, *log.entries] if log.size else []
 
 
 FEATURE = Feature(
     wrappers={Audited: apply_audited},
-    sections=(Section(36, feature_levels.AUDIT_LOG, AuditRetention | AuditEntry, _records, _load),),
+    sections=(
+        Section(36, feature_levels.AUDIT_LOG, AuditRetention | AuditEntry, _records, _load),
+        Section(
+            37,
+            feature_levels.AUDITED_DROPS,
+            DroppedEntries,
+            lambda store: list(store.audit.dropped.values()),
+            _load_summary,
+        ),
+    ),
     rewind=lambda store, _from_ms: store.audit.rewind(store.log_time_ms),
+    on_start=_record_start_after_restore,
 )

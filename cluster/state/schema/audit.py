@@ -5,7 +5,22 @@ All structs are positional. Add a field only at the end, with a default.
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+REVEAL: Final = "revealArguments"
+RESTORE: Final = "restoreBackup"
+START_AFTER_RESTORE: Final = "startAfterRestore"
+"""The actions that are not the id of an endpoint."""
+_ROUTINE_WITHOUT_JOBS: Final = (
+    "createWorkflow",
+    "cancelWorkflow",
+    "retryWorkflow",
+    "sendOutboxRows",
+    "releaseOutboxRows",
+    "holdLimit",
+)
 
 
 class AuditRetention(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
@@ -13,6 +28,9 @@ class AuditRetention(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
     keep_ms: int
     max_bytes: int
+
+
+DEFAULT_RETENTION: Final = AuditRetention(366 * 86_400_000, 67_108_864)
 
 
 class AuditNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -48,4 +66,25 @@ class AuditEntry(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     target: str
     detail: str
     affected: tuple[Affected, ...]
+    admins_only: bool
+
+    @property
+    def is_routine(self) -> bool:
+        """Whether it is about particular jobs or workflows. A change needs a new feature level."""
+        has_jobs = any(part.jobs for part in self.affected)
+        return self.action in _ROUTINE_WITHOUT_JOBS or (has_jobs and self.action != REVEAL)
+
+
+class DroppedEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The entries of one action that a full log has dropped."""
+
+    action: str
+    count: int
+    first_ms: int
+    last_ms: int
+    actors: tuple[str, ...] | None
+    queues: tuple[str, ...] | None
+    """As in `Affected`, with "" for the whole cluster. Each list is None once it is too long."""
+    max_job: int
+    """No entry of a later job was dropped."""
     admins_only: bool

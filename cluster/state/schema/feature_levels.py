@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 15
+SUPPORTED_LEVEL: Final = 16
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -121,3 +121,7 @@ SUCCESSOR_DEADLINES: Final = 15  # they count from the end of the job that had t
 WAITING_HOLDERS: Final = 15  # they keep the overdraft neither from senders nor from recipients
 BOUNDED_SMALL_STREAMS: Final = 15  # beyond the allowance of their queue, they share a reserve
 CONTROL_RESERVE: Final = 15  # debts leave room for holds, pauses and new named limits
+
+AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules in an outbox
+AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops
+AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started

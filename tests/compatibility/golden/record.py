@@ -31,7 +31,7 @@ from timeball.cluster.state.schema import (
     streams,
 )
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
+from timeball.cluster.state.schema.audit import RESTORE, AuditNote, AuditRetention
 from timeball.cluster.state.schema.declarations import (
     Declaration,
     QueueDeclaration,
@@ -448,6 +448,27 @@ class Recorder:
                 snooze = durable.Suspension(*name, run.token, delay_ms=rng.choice([0, 50]))
                 woken = operations.EarlyClaim("early", claim, name)
                 self.apply(index + 1, [operations.Suspend([snooze]), woken])
+
+    def record_audit_log(self, count: int) -> None:
+        """Append a restore, and audited enqueues, rows and reports that overflow the log."""
+        rng, note = self.rng, AuditNote(AuditRetention(600_000, 12_000), is_person=True)
+        restore = [SetBudget(Budget()), Audited("", RESTORE, note=note)]
+        self.apply(self.entries[-1][0] + 1, [*restore, Lead("a", self.machine.settings)])
+        for _ in range(count):
+            index, job, key = self.entries[-1][0] + 1, self.job(), f"audited-{rng.randrange(40)}"
+            self.now_ms += rng.choice([0, 40])
+            leased = self.some(self.machine.leased.values(), 2)
+            change = NamedChange("audited", job.queue) if job.timetable else None
+            actions = [
+                ("createJob", CreateJobs("", [job])),
+                ("sendOutboxRows", operations.SendRow(key, index - 1, job, schedule=change)),
+                ("releaseOutboxRows", operations.ReleaseRows([key])),
+                ("releaseExecutions", Release([(x.job.id, x.nominal_ms, x.token) for x in leased])),
+                ("takeBackup", None),
+            ]
+            actor = rng.choice(["ada", "bob"])
+            chosen = rng.sample(actions, 2)
+            self.apply(index, [Audited(actor, name, "", "", one, note) for name, one in chosen])
 
     def record_deadlines_and_pauses(self, count: int) -> None:
         """Append entries in which jobs with deadlines are paused and resumed, and reach them."""
@@ -1067,6 +1088,7 @@ def main() -> None:
     recorder.record_declared_tasks(30)
     recorder.record_requests()
     recorder.record_early_claims(30)
+    recorder.record_audit_log(60)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

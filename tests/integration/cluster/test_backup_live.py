@@ -76,6 +76,8 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
         assert int((await client.create(payload="new")).job_id) > int(lost.job_id)
         with pytest.raises(EventsGone):
             await anext(client.events(after=seen_index))
+        entries = client.audit_log(action="restore", consistency="strong")
+        assert [one.action async for one in entries] == ["startAfterRestore", "restoreBackup"]
         async with connect(new, reader) as restored_key:
             assert (await restored_key.job(held.job_id, min_index=seen_index)).payload == "running"
 

@@ -5,6 +5,10 @@ from mutants.mutant import Mutant
 ENDPOINTS = "cluster/api/endpoints/audit.py"
 REPEAT = ["test_repeated_request_adds_no_audit_entry"]
 READER = ["test_reader_sees_only_the_audit_entries_of_its_role_and_queues"]
+DROP = "cluster/state/indexes/audit_log.py::AuditLog._drop_one"
+FLOOD = ["test_flood_of_cancels_spares_a_revocation_and_a_search_says_what_was_dropped"]
+ROUTINE = ["test_routine_audit_entries_go_first_but_keep_a_part_of_the_log"]
+PERSON = ["test_task_and_workflow_that_a_person_starts_are_audited"]
 
 RULES = (
     Mutant(
@@ -67,8 +71,64 @@ RULES = (
         "flood-evicts-other-actors",
         "A full audit log drops the entries of the actor that takes the most room.",
         "cluster/state/indexes/audit_log.py::AuditLog.trim",
-        "max(zip(self._sizes.values(), self._sizes, strict=True))[1]",
-        "self.entries[0].actor",
+        "self._by_actor.oldest_of_largest()",
+        "self.entries[0]",
         ["test_busy_program_does_not_push_others_out_of_the_audit_log"],
+    ),
+    Mutant(
+        "important-audit-entries-go-first",
+        "A full audit log drops routine entries first.",
+        DROP,
+        "// _ROUTINE_PART",
+        "",
+        ROUTINE,
+    ),
+    Mutant(
+        "flood-erases-routine-audit-entries",
+        "Routine entries keep a part of the audit log.",
+        DROP,
+        "// _ROUTINE_PART",
+        "* 0",
+        ROUTINE,
+    ),
+    Mutant(
+        "audit-entries-are-dropped-silently",
+        "Every dropped audit entry is counted.",
+        DROP,
+        "self.put_summary(",
+        "(",
+        FLOOD,
+    ),
+    Mutant(
+        "dropped-audit-entries-of-other-queues",
+        "A caller sees no summary of other queues' entries.",
+        f"{ENDPOINTS}::_visible_summary",
+        "call.scope is None",
+        "True",
+        FLOOD,
+    ),
+    Mutant(
+        "dropped-audit-entries-of-admins",
+        "Only an admin sees the summaries about keys, members and backups.",
+        f"{ENDPOINTS}::_visible_summary",
+        "dropped.admins_only and",
+        "False and",
+        FLOOD,
+    ),
+    Mutant(
+        "people-are-audited-below-their-level",
+        "No node gets an audited operation of which it would make another entry.",
+        "cluster/api/calls/auditing.py::Auditor.wrap",
+        "if is_newer and",
+        "if False and",
+        PERSON,
+    ),
+    Mutant(
+        "repeated-row-is-audited",
+        "An outbox row adds one audit entry.",
+        "cluster/state/features/audit.py::_apply_with_entry",
+        "if is_repeat:",
+        "if False:",
+        PERSON,
     ),
 )

@@ -62,7 +62,7 @@ async def declare_tasks(
         steps += _plan_prune(call, body)
     results = [result for result, _ in steps]
     changes = {at: change for at, (_, change) in enumerate(steps) if change and not body.dry_run}
-    statuses = await all_results([services.propose(change) for change in changes.values()])
+    statuses = await all_results([call.proposer(change) for change in changes.values()])
     for at, status in zip(changes, statuses, strict=True):
         if status in _REFUSALS:
             results[at] = DeclarationResult(results[at].name, "refused", detail=_REFUSALS[status])

@@ -149,7 +149,7 @@ async def _propose(
             free_bytes -= size
         if call.is_large:
             await time_slice.begin()
-    applied = await all_results([services.propose(operation(part)) for part in parts])
+    applied = await all_results([call.proposer(operation(part)) for part in parts])
     results = (result for part in applied for result in part)
     return [known[place] if place in known else next(results) for place in range(len(items))]
 

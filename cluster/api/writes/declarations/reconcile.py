@@ -167,10 +167,10 @@ class Reconciler:
         return operations.UpdateJob(int(checked.job_id), checked.version, change)
 
     async def _propose(self, planned: Sequence[operations.AnyOperation]) -> list[Any]:
-        results, propose = [], self._call.services.propose
+        results, propose = [], self._call.proposer
         for start in range(0, len(planned), _PROPOSED_AT_ONCE):
             batch = planned[start : start + _PROPOSED_AT_ONCE]
-            results += await all_results([propose(self._call.audited(one)) for one in batch])
+            results += await all_results([propose(one) for one in batch])
         return results
 
     def _result(self, put: Put, changed: Changed) -> CheckedJob:

@@ -2,7 +2,7 @@
 
 import { actionButton } from "../components/actions.js";
 import { field, filterForm } from "../components/forms.js";
-import { Card, empty, loaded, PageHeader } from "../components/layout.js";
+import { Card, empty, loaded, notice, PageHeader } from "../components/layout.js";
 import { pager, table } from "../components/table.js";
 import { link, tags, timestamp } from "../components/values.js";
 import { get } from "../lib/api.js";
@@ -24,14 +24,17 @@ async function search(filter, wanted) {
   const entries = [];
   /** @type {string | null | undefined} */
   let cursor = filter.cursor;
+  /** @type {Api.DroppedAuditEntries[]} */
+  let dropped;
   do {
     const limit = Math.min(wanted - entries.length, 1000);
     /** @type {Api.AuditPage} */
     const page = await get("v1/audit", { ...filter, cursor, limit });
     entries.push(...page.entries);
     cursor = page.cursor;
+    dropped = page.dropped ?? [];
   } while (cursor && entries.length < wanted);
-  return { entries, cursor };
+  return { entries, cursor, dropped };
 }
 
 /** @param {import("../lib/router.js").Route} route */
@@ -56,17 +59,31 @@ export function AuditPage({ query }) {
       field("From", "at_after", at_after, time),
       field("Before", "at_before", at_before, time),
     ])}
+    ${droppedNotice(polled.data?.dropped)}
     <${Card} title="Entries" aside=${actionButton("Export", "the matching entries", download)}>
       ${loaded(polled, (page) => [entryTable(page.entries), pager(page.cursor)])}
     <//>`;
 }
 
-/** Shows nothing if the job has no entries. @param {{job: string}} props */
+/** Shows nothing if the job has never had an entry. @param {{job: string}} props */
 export function JobAudit({ job }) {
   const { data } = usePoll(() => search({ job }, 10), [job], 10_000);
-  if (!data?.entries.length) return null;
+  if (!data || !(data.entries.length || data.dropped.length)) return null;
   const all = html`<a href=${href("audit", "", { job })}>All entries</a>`;
-  return html`<${Card} title="Audit log" aside=${all}>${entryTable(data.entries)}<//>`;
+  return html`<${Card} title="Audit log" aside=${all}>
+    ${droppedNotice(data.dropped)}${entryTable(data.entries)}<//>`;
+}
+
+/** @param {Api.DroppedAuditEntries[] | undefined} dropped */
+function droppedNotice(dropped) {
+  if (!dropped?.length) return null;
+  const items = dropped.map(({ action, count, actors, first_at, last_at }) => {
+    const names = actors.map((actor) => actor || "Anonymous").join(", ");
+    const what = html`${count ?? "Some"} of <code>${action}</code>${names && ` by ${names}`}`;
+    return html`<li>${what}, from ${timestamp(first_at)} to ${timestamp(last_at)}</li>`;
+  });
+  const text = "The log was full, and dropped entries that may belong here:";
+  return notice("warning", html`${text}<ul>${items}</ul>`);
 }
 
 /** @param {Api.AuditEntry[]} entries */

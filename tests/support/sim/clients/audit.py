@@ -1,7 +1,7 @@
 """An operator who pauses, resumes and cancels jobs, and then reads the audit log.
 
-The log must have each acknowledged action once, and any other at most once. If the nodes
-need keys, the operator has signed in, and the entries must have their name.
+The log must have each acknowledged action once or count it as dropped, and any other at most once.
+If the nodes need keys, the operator has signed in, and the entries must have their name.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import warnings
 from collections import Counter
 from collections.abc import Collection
 
@@ -21,6 +22,7 @@ from support.sim.loop import Process
 from support.sim.node import SIGN_ON, Place
 from timeball.client import After
 from timeball.client.errors import (
+    IncompleteHistoryWarning,
     NotCaughtUp,
     NotFound,
     OutcomeUnknown,
@@ -29,7 +31,7 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import AUDIT_LOG
+from timeball.cluster.state.schema.feature_levels import AUDIT_LOG, AUDITED_DROPS, AUDITED_PEOPLE
 
 MEAN_PAUSE_S = 1.0
 _LARGEST_ENTRY = 50_000
@@ -56,6 +58,7 @@ class AuditWorkload:
         self._token = _token() if any(one.settings.auth for one in places) else None
         self._level = 0
         self._was_full = False
+        self._dropped: Counter[str] = Counter()
         self._acknowledged: set[tuple[str, str]] = set()
 
     def start(self) -> list[AuditWorkload]:
@@ -68,9 +71,11 @@ class AuditWorkload:
         return [self]
 
     def applied(self, state: StateMachine) -> None:
-        """Note whether a small memory budget may have removed entries."""
+        """Note whether a small memory budget may have removed entries, and how many it counted."""
         self._level = max(self._level, state.level)
-        self._was_full |= state.audit.size + _LARGEST_ENTRY > state.memory.limit // 32
+        self._dropped |= Counter({x.action: x.count for x in state.audit.dropped.values()})
+        if state.level < AUDITED_DROPS and state.audit.size:
+            self._was_full |= state.audit.size + _LARGEST_ENTRY > state.memory.limit // 32
 
     async def _run(self) -> None:
         around = self.around
@@ -89,8 +94,10 @@ class AuditWorkload:
         self.ended.set()
 
     async def _act(self) -> None:
-        client = self._client
+        client, is_audited = self._client, self._token and self._level >= AUDITED_PEOPLE
         job = await client.create(queue=AUDITED, schedule=After(86_400_000))
+        if is_audited:
+            self._acknowledged.add(("createJob", job.job_id))
         await client.pause_execution(job.execution_id)
         self._acknowledged.add(("pauseExecution", job.job_id))
         for _ in range(2):  # the second changes nothing
@@ -98,6 +105,7 @@ class AuditWorkload:
             self._acknowledged.add(("cancelJob", job.job_id))
 
     async def _check(self) -> None:
+        warnings.filterwarnings("ignore", "the audit log was full", IncompleteHistoryWarning)
         entries = self._client.audit_log(queue=AUDITED, consistency="strong")
         # A bulk action that names no queue is listed too, and has no job.
         actors = [((x.action, x.job_ids[0]), x.actor) async for x in entries if x.job_ids]
@@ -110,5 +118,6 @@ class AuditWorkload:
         self.around.history.counts["audit entries"] += len(found)
         if repeated := [action for action, count in found.items() if count > 1]:
             self.around.violated(f"audit_twice: {repeated[:3]} are in the log more than once")
-        if not self._was_full and (missing := sorted(self._acknowledged - set(found))):
+        missing = sorted(self._acknowledged - set(found))
+        if not self._was_full and Counter(action for action, _ in missing) - self._dropped:
             self.around.violated(f"audit_lost: {missing[:3]} are not in the log")

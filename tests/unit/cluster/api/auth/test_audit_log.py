@@ -5,24 +5,29 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from support.auth_nodes import ADMIN, HOURLY, AuthNodes
+from support.auth_nodes import ADMIN, HOURLY, PERSON, AuthNodes
+from support.backups import backup_of, restored
 from support.raft_harness import virtual
-from timeball.client.errors import Conflict
+from timeball.client.errors import Conflict, IncompleteHistoryWarning
+from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
 from timeball.cluster.state.schema.operations import (
     Audited,
+    Lead,
     RaiseLevel,
     RewindLogTime,
     SetBudget,
     encode_entry,
 )
-from timeball.cluster.state.schema.settings import Budget
+from timeball.cluster.state.schema.settings import Budget, ClusterSettings
 
 CARD = "4242-4242"
 CALL = {"task": "charge", "args": {"card": CARD}, "sensitive": ["card"]}
+PATHS = {endpoint.id: endpoint.path for endpoint in ENDPOINTS}
 LATER = {"type": "after", "delay_ms": 86_400_000}
 
 
@@ -161,7 +166,9 @@ async def test_audit_entry_of_a_declaration_says_whether_it_was_a_dry_run():
     nodes = await AuthNodes().start()
     declared = {"queue": "mail", "app": "shop", "limits": {"max_concurrency": 1}}
     await nodes.admin("POST", "/v1/queues", {"queues": [declared], "dry_run": False})
-    assert [one["detail"] for one in await entries(nodes)] == ["queues dry_run=false"]
+    assert [one["detail"] for one in await entries(nodes)] == [
+        'app="shop" max_concurrency=1 queues dry_run=false'
+    ]
 
 
 @virtual
@@ -203,20 +210,122 @@ async def test_repair_of_time_is_audited():
     assert [one["action"] for one in await entries(nodes)] == ["repairTime"]
 
 
+async def send_rows(nodes, key, *rows):
+    index = (await nodes.admin("GET", "/v1/audit"))["applied_index"]
+    body = {"rows": [{"key": f"{index}-{n}".zfill(32), **row} for n, row in enumerate(rows)]}
+    for _ in range(2):
+        reply = await nodes.ask(key, "POST", "/v1/outbox/send", {**body, "seen_index": index})
+        assert "accepted" in repr(reply.body), reply
+
+
+@pytest.mark.parametrize("actor", [PERSON, "relay"])
+@virtual
+async def test_schedule_that_an_outbox_row_puts_or_cancels_is_audited(tmp_path, actor):
+    nodes = AuthNodes()
+    token = nodes.with_person(tmp_path, "submit")
+    await nodes.start()
+    key = token if actor == PERSON else await nodes.create_key(actor, "submit")
+    change = {"name": "nightly", "queue": "mail", "owners": [""]}
+    job = {"queue": "mail", "schedule": HOURLY, "payload": CALL}
+    await send_rows(nodes, key, {"schedule": {**change, "job": job}})
+    (put,) = await entries(nodes)
+    assert "interval_ms=3600000" in put["detail"]
+    assert CARD not in put["detail"]
+    await send_rows(nodes, key, {"schedule": change}, {"schedule": change})
+    cancel, _ = await entries(nodes, f"queue=mail&job={put['job_ids'][0]}")
+    assert (cancel["actor"], cancel["target"]) == (actor, "nightly")
+    assert cancel["detail"].startswith("removed=true")
+    assert len(await entries(nodes)) == 2
+
+
+@virtual
+async def test_task_and_workflow_that_a_person_starts_are_audited(tmp_path, monkeypatch):
+    nodes = AuthNodes()
+    token = nodes.with_person(tmp_path, "submit")
+    await nodes.start()
+    task = {"name": "bill", "queue": "mail", "fingerprint": "1", "definition": {}}
+    await nodes.admin("POST", "/v1/tasks", {"tasks": [task]})
+    job = (await nodes.ask(token, "POST", "/v1/tasks/bill/jobs", {"args": {"card": CARD}})).body
+    steps = {"steps": {"a": {"queue": "mail"}}}
+    workflow = (await nodes.ask(token, "POST", "/v1/workflows", steps)).body
+    await send_rows(nodes, token, {"workflow": steps})
+    by_row, started, ran = found = await entries(nodes, "queue=mail")
+    assert (ran["target"], ran["job_ids"], ran["detail"]) == ("bill", [job["job_id"]], "args")
+    assert started["target"] == workflow["workflow_id"]
+    await nodes.admin("GET", f"/v1/workflows/{by_row['target']}")
+
+    # A node of an earlier release would make other entries of these operations.
+    monkeypatch.setattr(feature_levels, "AUDITED_PEOPLE", feature_levels.SUPPORTED_LEVEL + 1)
+    await nodes.ask(token, "POST", "/v1/workflows", steps)
+    await send_rows(nodes, token, {"workflow": steps})
+    assert await entries(nodes) == found
+
+
+@virtual
+async def test_audit_entry_of_a_declaration_has_its_values():
+    nodes = await AuthNodes().start()
+    limit = {"name": "api", "app": "shop", "rate_limit": {"executions": 5, "per_ms": 1_000}}
+    await nodes.admin("POST", "/v1/queues", {"queues": [], "limits": [limit]})
+    job = {"queue": "mail", "schedule": {"type": "cron", "expression": "@daily"}, "payload": CALL}
+    declared = {"name": "mail.a", "module": "shop", "fingerprint": "1", "job": job}
+    await nodes.admin("POST", PATHS["declareSchedules"], {"jobs": [declared]})
+    await nodes.admin("POST", PATHS["applySchedules"], {"jobs": [{"name": "b", "job": job}]})
+    details = {one["target"]: one["detail"] for one in await entries(nodes)}
+    assert "rate_limit.executions=5 rate_limit.per_ms=1000" in details["api"]
+    assert all('expression="@daily"' in details[name] for name in ("mail.a", "b"))
+    assert CARD not in repr(details)
+
+
+@virtual
+async def test_flood_of_cancels_spares_a_revocation_and_a_search_says_what_was_dropped():
+    nodes = AuthNodes()
+    nodes._config += "[limits]\nkeep_audit_bytes = 65_536\n"
+    await nodes.start()
+    await nodes.create_key("victim", "read")
+    await nodes.client().revoke_api_key("victim")
+    for queue in ["mail", "other"] * 60:
+        await nodes.admin("POST", f"/v1/jobs/{(await create(nodes, queue))['job_id']}/cancel")
+    kept = await entries(nodes, "limit=1000")
+    assert kept[-1]["action"] == "revokeApiKey"
+
+    async def dropped(query="", key=ADMIN):
+        page = (await nodes.ask(key, "GET", f"/v1/audit?{query}")).body
+        return [(one["action"], one["count"], one["actors"]) for one in page["dropped"]]
+
+    assert await dropped("queue=mail&actor=root") == [("cancelJob", 121 - len(kept), ["root"])]
+    await asyncio.sleep(1)
+    later = f"at_after={nodes.true_ms()}", f"job={kept[0]['job_ids'][0]}"
+    for query in ("action=revoke", "actor=victim", "queue=third", *later):
+        assert await dropped(query) == [], query
+    tenant = await nodes.create_key("tenant", "read", queues=["mail"])
+    assert await dropped("actor=victim", tenant) == [("cancelJob", None, [])]
+    assert await dropped("queue=other", tenant) == []
+    assert await dropped("", await nodes.create_key("third", "read", queues=["third"])) == []
+    with pytest.warns(IncompleteHistoryWarning, match=r"\d+ cancelJob entries of root") as caught:
+        assert len([one async for one in nodes.client().audit_log(page_size=40)]) == len(kept)
+    assert len(caught) == 1
+
+    for _ in range(170):
+        await nodes.admin("POST", "/v1/audit", {"action": "takeBackup", "node": "a"})
+    assert await dropped("action=backup")
+    assert await dropped("action=backup", await nodes.create_key("reader", "read")) == []
+    assert len(await entries(nodes, "action=revoke")) == 1
+
+
 class Log:
     """A state machine that gets entries of actions outside the log."""
 
-    def __init__(self, keep_ms=10**9, max_bytes=10**9):
+    def __init__(self, keep_ms=10**9, max_bytes=10**9, level=14):
         self.machine, self.index, self.now_ms = StateMachine(), 0, 1_000_000
         self.note = AuditNote(AuditRetention(keep_ms, max_bytes))
-        self.apply(RaiseLevel(1, 14))
+        self.apply(RaiseLevel(1, level))
 
     def apply(self, *operations):
         self.index += 1
         assert self.machine.apply(self.index, encode_entry(self.now_ms, operations)).halt is None
 
-    def act(self, actor):
-        self.apply(Audited(actor, "takeBackup", note=self.note))
+    def act(self, actor, action="takeBackup", **note):
+        self.apply(Audited(actor, action, note=replace(self.note, **note)))
 
     def actors(self):
         return [entry.actor for entry in self.machine.audit.entries]
@@ -247,3 +356,48 @@ def test_audit_entries_expire_also_after_a_snapshot_and_a_repair_of_time():
         assert log.actors() == left
         log.now_ms += 5_000
     assert log.machine.audit.size == 0
+
+
+def test_routine_audit_entries_go_first_but_keep_a_part_of_the_log():
+    log = Log(max_bytes=65_536, level=feature_levels.SUPPORTED_LEVEL)
+    log.act("person", "cancelJob", job=1)
+    for _ in range(70):
+        log.act("admin", "revokeApiKey")
+    for job in range(2, 200):
+        log.act("program", "cancelJob", job=job)
+    assert log.actors()[:71] == ["person", *["admin"] * 70]
+    for job in range(2, 200):
+        log.act("reader", "revealArguments", job=job)
+    assert log.actors()[0] == "person"
+
+
+def test_summary_of_dropped_audit_entries_is_bounded_and_lasts_as_long_as_they_would_have():
+    log = Log(keep_ms=10_000, max_bytes=1, level=feature_levels.SUPPORTED_LEVEL)
+    for number in range(50):
+        log.act(f"key-{number}", queues=(f"queue-{number}",))
+    log.now_ms -= 4_000
+    log.apply(RewindLogTime(log.now_ms))
+    before, log.machine = log.machine, StateMachine()
+    log.machine.load(before.dump())
+    assert log.machine.memory.used == before.memory.used
+    log.now_ms += 9_999
+    log.apply()
+    (dropped,) = log.machine.audit.dropped.values()
+    assert (dropped.count, dropped.actors, dropped.queues) == (50, None, None)
+    log.now_ms += 1
+    log.apply()
+    assert (log.machine.audit.dropped, log.machine.audit.size) == ({}, 0)
+
+
+@pytest.mark.parametrize("level", [15, feature_levels.SUPPORTED_LEVEL])
+def test_restore_is_audited_with_the_times_of_the_backup_and_of_the_new_start(level):
+    log = Log(level=level)
+    log.machine = restored(backup_of(log.machine), generation=2)
+    log.index, backup_ms = log.machine.applied_index, log.now_ms
+    for _ in range(2):
+        log.now_ms += 5_000
+        log.apply(Lead("a", ClusterSettings()), RaiseLevel(level, feature_levels.SUPPORTED_LEVEL))
+    assert [(one.action, one.time_ms, one.detail) for one in log.machine.audit.entries] == [
+        ("restoreBackup", backup_ms, "index=1 generation=2"),
+        ("startAfterRestore", backup_ms + 5_000, "index=1 generation=2"),
+    ]

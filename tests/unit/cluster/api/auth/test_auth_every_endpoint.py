@@ -8,7 +8,15 @@ import re
 
 import pytest
 
-from support.auth_nodes import ADMIN, HOURLY, AuthNodes, notification_rule, read_stream, sample
+from support.auth_nodes import (
+    ADMIN,
+    HOURLY,
+    PERSON,
+    AuthNodes,
+    notification_rule,
+    read_stream,
+    sample,
+)
 from support.raft_harness import virtual
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
@@ -185,13 +193,21 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 
 
 NOT_AUDITED = (
-    "createJobs?|enqueueTask|createWorkflow|(send|release)OutboxRows"  # they enqueue
-    "|claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
-    "|(checkpoint|suspend|decline)Executions|(describe|remove)Worker|useStore"
-    "|declareTasks"  # workers' own
+    "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
     "|preview(Task|Schedule|Bulk)|checkSchedules|findUnusedValues"  # they change nothing
 )
 """Every other endpoint but a GET must be audited."""
+ONLY_FOR_PEOPLE = (
+    "createJobs?|enqueueTask|createWorkflow|(send|release)OutboxRows"  # they enqueue
+    "|claimExecutions|withdrawClaims?|(start|complete|fail|release)Executions?"
+    "|(checkpoint|suspend|decline)Executions|useStore|declareTasks"  # workers' own
+)
+CALLERS = [
+    pytest.param(endpoint, caller, id=f"{endpoint.id}-{caller}")
+    for endpoint in ENDPOINTS
+    for caller in ("owner", PERSON)
+    if caller == "owner" or re.fullmatch(ONLY_FOR_PEOPLE, endpoint.id)
+]
 UNDONE_FIRST = {
     "resume(Job|Execution|Queue)": "pause",
     "resumeWorker": "quiet",
@@ -203,6 +219,9 @@ CHANGES = {
     "send(Message|Request)": {"message_id": "m"},
     "declareQueues": {"queues": [{"queue": "q", "app": "a", "limits": {"max_concurrency": 1}}]},
     "putNotificationRule": {"job": {"queue": "other"}},
+    "declareTasks": {
+        "tasks": [{"name": "new", "queue": "q", "fingerprint": "1", "definition": {}}]
+    },
     "createApiKey": {"name": "new", "roles": ["read"]},
     "transferLeadership": {"name": "a"},
 }
@@ -216,6 +235,12 @@ async def changing_sample(nodes, endpoint):
     ids = await populate(nodes)
     if endpoint.id == "cancelWorkflow":
         ids |= await nodes.admin("POST", "/v1/workflows", {"steps": {"a": {"queue": SECRET}}})
+    elif re.match("(claim|start|decline)Execution", endpoint.id):
+        await nodes.admin(
+            "POST", "/v1/jobs/batch", {"jobs": [{"queue": SECRET, "task": "bill"}] * 2}
+        )
+        claim = {"queue": SECRET, "worker": "w", "max_executions": 1}
+        ids |= (await nodes.admin("POST", "/v1/claims", claim))["executions"][0]
     elif endpoint.id == "revokeApiKey":
         await nodes.create_key(ids["name"], "read")
     elif endpoint.id == "resetStores":
@@ -236,20 +261,23 @@ async def changing_sample(nodes, endpoint):
     return method, path, body
 
 
-@each_endpoint
+@pytest.mark.parametrize(("endpoint", "caller"), CALLERS)
 @virtual
-async def test_every_endpoint_that_changes_something_is_audited(endpoint):
+async def test_every_endpoint_that_changes_something_is_audited(endpoint, caller, tmp_path):
     is_audited = endpoint.method != "GET" and not re.fullmatch(NOT_AUDITED, endpoint.id)
     assert (endpoint.audit_rule is not None) == is_audited
     if endpoint.method == "GET":
         return
-    nodes = await AuthNodes().start()
-    key = await nodes.create_key("owner", "admin")
+    nodes = AuthNodes()
+    token = nodes.with_person(tmp_path) if caller == PERSON else None
+    await nodes.start()
+    key = token or await nodes.create_key(caller, "admin")
+    is_audited = is_audited and (token or not re.fullmatch(ONLY_FOR_PEOPLE, endpoint.id))
     request = await changing_sample(nodes, endpoint)
     reply = await nodes.ask(key, *request, timeball_request_id="once")
     if endpoint.id not in NEVER_A_REPEAT:
         await nodes.ask(key, *request, timeball_request_id="once")
-    entries = (await nodes.admin("GET", "/v1/audit?actor=owner"))["entries"]
+    entries = (await nodes.admin("GET", f"/v1/audit?actor={caller}"))["entries"]
     action = "takeBackup" if endpoint.id == "recordNodeAction" else endpoint.id
     expected = [action] if is_audited and endpoint.id not in UNCHANGED else []
     assert [entry["action"] for entry in entries] == expected, reply
