@@ -16,6 +16,7 @@ MOVED = {
     "current": "api.current",
     "destination": "outbox.destination",
     "django_project": "runtime.django_project",
+    "durable.requests": "durable.methods.requests",
     "failover": "transport.failover",
     "handlers.durable": "durable",
     "handlers.durable.errors": "durable.errors",
@@ -47,6 +48,16 @@ MOVED = {
 }
 """The old and current name of each moved module that programs may have imported."""
 _ROOT = "timeball.client."
+_STORED_AS = {
+    _ROOT + MOVED[old]: _ROOT + old
+    for old in ("durable.requests", "handlers.limits.soft_timeouts", "times")
+}
+"""The moved modules whose exceptions are stored by name, which older workers must find too."""
+
+
+def stored_module(cls: type) -> str:
+    """Return the module name under which a class is stored. It stays when the module moves."""
+    return _STORED_AS.get(cls.__module__, cls.__module__)
 
 
 def current_name(module: str) -> str:

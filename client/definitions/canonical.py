@@ -1,4 +1,4 @@
-"""The canonical form of requests, from which stored digests are computed.
+"""The canonical form of requests, from which stored digests are computed (decision 0051).
 
 It is MessagePack with the shortest headers. The fields that are listed here come first, in the
 listed order, because that is what earlier releases hashed. Any other field follows by name, and

@@ -13,8 +13,10 @@ import inspect
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
 from types import SimpleNamespace
-from typing import Any, NamedTuple, get_origin, get_type_hints
+from typing import Any, get_origin, get_type_hints
 
 import msgspec
 
@@ -26,7 +28,15 @@ from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECK
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
 from timeball.client.runtime.running import calling_execution
 from timeball.client.transport.flow import encode_request
-from timeball.client.values.hashes import hash_of, hash_of_job, inputs_of_job
+from timeball.client.values.hashes import (
+    Hashes,
+    canonical_hashes,
+    equivalent_hashes,
+    hash_of,
+    hash_of_job,
+    inputs_of_job,
+)
+from timeball.client.values.record_defaults import note_payload
 from timeball.client.values.value_types import encode_message
 
 ENQUEUED = "$enqueued-"
@@ -35,14 +45,22 @@ MAX_ENQUEUES = 10_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _MAX_RESULT_BYTES = 512 * 1024
 _ITEMS_PER_VALUE = 200
-_EXACT, _OTHER = "$exact", "$result"
-"""The keys that a stored result has for its exact hash, and for itself if it is no struct."""
+_EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
+"""The keys that a stored result has for its other hashes, and for itself if it is no struct."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 
 
-class _Hashes(NamedTuple):
-    hash: int
-    exact: int
+_StoredHashes = tuple[Hashes, Hashes | None]
+"""The hashes of a request, and its canonical ones if they differ."""
+
+
+@dataclass(eq=False, slots=True)
+class _Earlier:
+    """A request that an earlier run has made."""
+
+    exact: dict[int, int | None]
+    """Its exact hash, if that is stored, by each of its hashes."""
+    result: dict[str, Any]
 
 
 class Enqueues:
@@ -50,15 +68,22 @@ class Enqueues:
 
     def __init__(self, execution_id: str, checkpoints: Iterable[Checkpoint]) -> None:
         self._execution_id = execution_id
-        self._stored: defaultdict[int, deque[Any]] = defaultdict(deque)
+        self._stored: defaultdict[int, deque[_Earlier]] = defaultdict(deque)
+        self._unmatched: set[_Earlier] = set()
         self._is_after_replay = False
         """Whether the run has had checkpoints to replay, and has made no new durable call."""
         for checkpoint in checkpoints:
             self._is_after_replay = True
             if checkpoint.name.startswith(ENQUEUED):
                 for request_hash, result in checkpoint.value:
-                    self._stored[request_hash].append(result)
-        self.unstored: deque[tuple[str, bytes | _Hashes, Any]] = deque()
+                    fields = dict(result)
+                    earlier = _Earlier({request_hash: fields.pop(_EXACT, None)}, fields)
+                    if canonical := fields.pop(_CANONICAL, None):
+                        earlier.exact.setdefault(*canonical)
+                    self._unmatched.add(earlier)
+                    for each in earlier.exact:
+                        self._stored[each].append(earlier)
+        self.unstored: deque[tuple[str, bytes | _StoredHashes, Any]] = deque()
         """The method, the request (its hashes, if it is large) and the result of each."""
         self.count = self.in_flight = self._bytes = 0
         self.is_incomplete = False
@@ -71,7 +96,7 @@ class Enqueues:
     @property
     def has_unmatched(self) -> bool:
         """Whether an earlier run has made a change that this one has not asked for."""
-        return any(self._stored.values())
+        return bool(self._unmatched)
 
     async def start(
         self,
@@ -129,8 +154,10 @@ class Enqueues:
         self._is_after_replay = False
         for _ in range(len(self.unstored)):
             method, request, result = self.unstored.popleft()
-            hashes = _hashes(method, request)
+            hashes, canonical = _stored_hashes(method, request)
             stored = {**_as_dict(result), _EXACT: hashes.exact}
+            if canonical:
+                stored[_CANONICAL] = list(canonical)
             if (own := len(msgspec.msgpack.encode(stored))) > _MAX_RESULT_BYTES:
                 self.is_incomplete = True
                 continue
@@ -154,10 +181,15 @@ class Enqueues:
         return known
 
     def _take(self, method: str, request: bytes) -> Any:
-        hashes = _hashes(method, request) if self._stored and request else None
-        if hashes is None or not (results := self._stored.get(hashes.hash)):
+        if not (self._unmatched and request):
             return None
-        same = (each for each in list(results) if each.get(_EXACT, hashes.exact) == hashes.exact)
+        decoded, hashes_of = msgspec.msgpack.decode(request), functools.partial(_hashes, method)
+        for hashes in chain([hashes_of(decoded)], equivalent_hashes(decoded, hashes_of)):
+            if results := list(self._stored.get(hashes.hash, ())):
+                break
+        else:
+            return None
+        same = (each for each in results if each.exact[hashes.hash] in (None, hashes.exact))
         if (stored := next(same, None)) is None:
             stored = results[0]
             if not UNCHECKED.get():
@@ -168,14 +200,15 @@ class Enqueues:
                     "checkpoint that has them in its name. If the difference does not matter, "
                     "make it inside `with run.unchecked():`"
                 )
-        results.remove(stored)
+        self._unmatched.remove(stored)
+        for each in stored.exact:
+            self._stored[each].remove(stored)
         if method == "create_api_key":
             calling_execution().warn(
                 "a replay gets an API key without its secret, which is never stored; create the "
                 "key and pass it on in one checkpoint's function"
             )
-        fields = {name: each for name, each in stored.items() if name != _EXACT}
-        return msgspec.convert(fields.get(_OTHER, fields), _result_type(method))
+        return msgspec.convert(stored.result.get(_OTHER, stored.result), _result_type(method))
 
     def _add(self, method: str, request: bytes, result: Any) -> None:
         is_refused = getattr(result, "status", "") == "refused"
@@ -189,7 +222,7 @@ class Enqueues:
             self.is_incomplete = True
         else:
             self.unstored.append(
-                (method, _hashes(method, request) if is_large else request, result)
+                (method, _stored_hashes(method, request) if is_large else request, result)
             )
 
 
@@ -225,6 +258,7 @@ def _options(fields: Mapping[str, Any]) -> msgspec.Raw:
 def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Copy what identifies a request, which its caller may change later; b"" if it is invalid."""
     request: object
+    note_payload(kwargs.get("payload"))
     with suppress(InvalidRequest, TypeError):
         if method == "create":
             request = [kwargs.get("queue") or "default", kwargs.get("payload"), _options(kwargs)]
@@ -263,17 +297,21 @@ def with_encoded_message(
     return args[:2], {**others, "value": msgspec.Raw(encoded)}
 
 
-def _hashes(method: str, request: bytes | _Hashes) -> _Hashes:
-    if isinstance(request, _Hashes):
+def _stored_hashes(method: str, request: bytes | _StoredHashes) -> _StoredHashes:
+    if isinstance(request, tuple):
         return request
-    decoded = msgspec.msgpack.decode(request)
+    decoded, hashes_of = msgspec.msgpack.decode(request), functools.partial(_hashes, method)
+    return hashes_of(decoded), canonical_hashes(decoded, hashes_of)
+
+
+def _hashes(method: str, decoded: Any) -> Hashes:
     if method == "create":
-        return _Hashes(hash_of_job(*decoded[:2]), _exact_hash_of_job(*decoded[1:]))
+        return Hashes(hash_of_job(*decoded[:2]), _exact_hash_of_job(*decoded[1:]))
     if method == "create_workflow":
         jobs, options = decoded
         exact = _digest([[_exact_hash_of_job(*job[1:]) for job in jobs], options])
-        return _Hashes(hash_of(method, [hash_of_job(*job[:2]) for job in jobs]), exact)
-    return _Hashes(hash_of(method, decoded), _digest(decoded))
+        return Hashes(hash_of(method, [hash_of_job(*job[:2]) for job in jobs]), exact)
+    return Hashes(hash_of(method, decoded), _digest(decoded))
 
 
 def _exact_hash_of_job(payload: Any, options: dict[str, Any]) -> int:

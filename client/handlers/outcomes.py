@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from timeball.client.api.sync_client import invoke
+from timeball.client.compatibility.import_paths import stored_module
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import InvalidRequest, LeaseLost, TimeballError, TooLarge
 from timeball.client.handlers.context import (
@@ -106,8 +107,9 @@ def error_type_of(error: BaseException) -> str:
 def is_one_of(error: BaseException, names: Collection[str]) -> bool:
     """Return whether an error's class or a base class is named, with or without its module."""
     return not isinstance(error, RetryLater) and any(
-        base.__qualname__ in names or f"{base.__module__}.{base.__qualname__}" in names
+        prefix + base.__qualname__ in names
         for base in type(error).__mro__
+        for prefix in ("", f"{base.__module__}.", f"{stored_module(base)}.")
     )
 
 

@@ -127,11 +127,11 @@ class Parameters:
                     plain[name] = value  # for the mask
                     raise altered.within(name) from None
             decoded = self._convert(plain, kind)
-            hints = [
-                hint
-                for name, value in sent.items()
-                for hint in find_hints(name, value, decoded[name], self.type_of(name).choices)
-            ]
+            hints: list[TypeHint] = []
+            for name, value in sent.items():
+                annotated = self.type_of(name)
+                hints += (own := find_hints(name, value, decoded[name], annotated.choices))
+                annotated.sort_sets(value, plain[name], own)
             # They must not carry a UUID, say, past the annotation `str`.
             if typed := [hint for hint in hints if self.type_of(str(hint[1])).kind is not Any]:
                 self._convert(self._with_own_types(sent, plain, typed), kind)

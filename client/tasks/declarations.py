@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.definitions.canonical import digest
+from timeball.client.definitions.canonical import canonical, digest
 from timeball.client.definitions.named_limits import Limit, as_limits
 from timeball.client.definitions.times import normalized
 from timeball.client.errors import InvalidRequest
@@ -42,7 +42,8 @@ def task_declarations(tasks: Iterable[Task[..., Any]]) -> Iterator[DeclaredTask]
         definition, app = _definition(task), task.app.name if task.app else ""
         for name in (task.name, *task.aliases):
             own = definition if name == task.name else replace(definition, alias_of=task.name)
-            content = msgspec.msgpack.encode((task.queue, app, own), order="sorted")
+            fields = msgspec.msgpack.decode(canonical(own))
+            content = msgspec.msgpack.encode((task.queue, app, fields), order="sorted")
             if max(len(name), len(task.name)) <= MAX_TASK_NAME:
                 yield DeclaredTask(name, task.queue, digest(content), app, own)
 

@@ -7,13 +7,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.compatibility.older_servers import lacks_route
-from timeball.client.definitions.canonical import digest, job_fingerprints
+from timeball.client.definitions.canonical import canonical, digest, job_fingerprints
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import (
@@ -29,6 +30,7 @@ from timeball.client.messages.schedule_list import app_module
 from timeball.client.messages.schedules import UNSTATED_OVERLAP
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.transport.flow import encode, encode_request
+from timeball.client.values.record_defaults import earlier_forms
 
 S = TypeVar("S")
 
@@ -102,7 +104,10 @@ async def with_stored_fingerprints(
 
 
 def _equivalent_fingerprints(declared: DeclaredJob) -> list[str]:
-    return job_fingerprints(declared.module, declared.job, encode)
+    """Include those from before the classes of its arguments gained fields with defaults."""
+    payload = msgpack.decode(canonical(declared.job.payload, encode))
+    jobs = [declared.job, *(replace(declared.job, payload=x) for (x,) in earlier_forms([payload]))]
+    return [each for job in jobs for each in job_fingerprints(declared.module, job, encode)]
 
 
 async def submit_declared(

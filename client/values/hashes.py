@@ -5,27 +5,28 @@ are left out: times, floats, and objects that are no built-in values or records.
 
 The *exact hash* covers those. A call whose hash matches is the same call, and gets a warning if its
 exact hash differs.
+
+The *canonical hashes* leave out the fields of records that have their defaults. They are stored
+beside the others, which workers of earlier releases compare.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import functools
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
-
-import msgspec
 
 from timeball.client.definitions.headers import is_call
 from timeball.client.values.plain import encode_extension
+from timeball.client.values.record_defaults import earlier_forms, fields_of_record, without_defaults
 from timeball.client.values.rewriting import INSIDE
 
 _MAX_PARTS = 10_000
@@ -37,6 +38,28 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
 
 class _TooLarge(Exception):
     """An argument is cyclic, or would take long to hash."""
+
+
+class Hashes(NamedTuple):
+    """The hash and the exact hash of one form of a call."""
+
+    hash: int
+    exact: int
+
+
+def canonical_hashes(inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]) -> Hashes | None:
+    """Return the canonical hashes of a call; None if its inputs are canonical as they are."""
+    form = without_defaults(inputs)
+    return None if form is None else hashes_of(form)
+
+
+def equivalent_hashes(
+    inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]
+) -> Iterator[Hashes]:
+    """Yield the other hashes that the same call may be stored with, if a record has changed."""
+    if canonical := canonical_hashes(inputs, hashes_of):
+        yield canonical
+    yield from map(hashes_of, earlier_forms(inputs, computed=True))
 
 
 def hash_of(name: str, arguments: Iterable[object]) -> int:
@@ -114,7 +137,7 @@ def _left_out(value: Any, budget: list[int], depth: int) -> list[str]:
         return [text for each in value for text in inner(each)]
     if isinstance(value, set | frozenset):
         return sorted(text for each in value for text in inner(each))
-    if (fields := _fields_of(value)) is not None:
+    if (fields := fields_of_record(value)) is not None:
         return sorted(
             f"{key if isinstance(key, str | int) else ''}:{text}"
             for key, each in fields.items()
@@ -150,20 +173,6 @@ def _describe(value: Any, budget: list[int], depth: int) -> str:
         return f"[{','.join(map(inner, value))}]"
     if isinstance(value, set | frozenset):
         return f"[{','.join(sorted(map(inner, value)))}]"
-    if (fields := _fields_of(value)) is not None:
+    if (fields := fields_of_record(value)) is not None:
         return f"{{{','.join(sorted(map(inner, fields.items())))}}}"
     return _LEFT_OUT
-
-
-def _fields_of(value: Any) -> Mapping[Any, Any] | None:
-    if isinstance(value, dict):
-        return value
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.asdict(value)
-    if dataclasses.is_dataclass(type(value)):
-        names: Iterable[str] = [field.name for field in dataclasses.fields(value)]
-    elif hasattr(type(value), "__pydantic_validator__"):
-        names = type(value).model_fields
-    else:
-        return None
-    return {name: getattr(value, name) for name in names}

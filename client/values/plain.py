@@ -42,7 +42,7 @@ _NATIVE = (bytes, bytearray, memoryview, *_TIMES, UUID, Decimal)
 _CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
 _NUMPY_SCALAR = "numpy.generic"
-_UNSET_FIELDS = "unset:"
+UNSET_FIELDS = "unset:"
 """Begins a hint that lists the fields of a Pydantic model that were left at their defaults."""
 CODEC_HINT = "codec:"
 """Begins a hint that names a class whose codec decodes the value."""
@@ -368,7 +368,7 @@ def _compare(
         if not _is_same(sent.__pydantic_private__, decoded.__pydantic_private__):
             raise Altered("the model's private attributes would be lost; make them fields", path)
         if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
-            hints.append([_UNSET_FIELDS + ",".join(unset), *path])
+            hints.append([UNSET_FIELDS + ",".join(unset), *path])
     elif kind is type(decoded) and (names := _field_names(kind)) is not None:
         for name in names:
             if name[0] != "_" or not is_cache(kind, name):
@@ -543,7 +543,7 @@ def _retyped(value: Any, name: str, choices: Mapping[str, type]) -> Any:
         return value
     if name.startswith(_CHOICE):
         return convert(to_builtins(value), choices[name.removeprefix(_CHOICE)])
-    if name.startswith(_UNSET_FIELDS):
-        value.model_fields_set.difference_update(name.removeprefix(_UNSET_FIELDS).split(","))
+    if name.startswith(UNSET_FIELDS):
+        value.model_fields_set.difference_update(name.removeprefix(UNSET_FIELDS).split(","))
         return value
     raise LookupError(name)

@@ -7,7 +7,7 @@ import functools
 import hashlib
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType, UnionType
@@ -35,8 +35,10 @@ from timeball.client.values.decoders import (
     needs_only_msgspec,
 )
 from timeball.client.values.plain import REMEDY, apply_hints, dumped, find_hints, to_plain
+from timeball.client.values.record_defaults import note_records
 from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
+from timeball.client.values.set_order import sort_sets
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
@@ -64,6 +66,7 @@ class ValueType:
         self.has_dumpers = bool(decoders.dumpers)
         self.fields = FieldCheck(kind)
         codecs.note_use(parts(kind))
+        note_records(kind)
         self.needs_only_msgspec = needs_only_msgspec(kind)
         allowed = members(kind) if self.needs_only_msgspec else []
         self.simple_types = frozenset(t for t in _SIMPLE if t in allowed or Any in allowed)
@@ -106,6 +109,17 @@ class ValueType:
             detail = f"{len(packed)} bytes, but a value has at most {MAX_STORED_BYTES}"
             raise TooLarge.at(field, f"{detail}; pass a reference to the data")
         return plain
+
+    def sort_sets(self, value: Any, plain: Any, hints: Sequence[Sequence[Any]]) -> None:
+        """Give the sets in an encoded value the same order in every process."""
+        if self._has_sets or (hints and any(hint[0] in ("set", "frozenset") for hint in hints)):
+            sort_sets(value, plain, hints)
+
+    @functools.cached_property
+    def _has_sets(self) -> bool:
+        with suppress(NameError):  # only Pydantic can resolve a name within a model
+            return any((get_origin(x) or x) in SETS for x in parts(self.kind, of_models=True))
+        return True
 
     @property
     def may_list_arrays(self) -> bool:
@@ -304,7 +318,9 @@ def _encoded_as(kind: ValueType, value: Any) -> tuple[Any, ResultTypes]:
         plain = kind.encode(value, "value")
     except Altered as altered:
         return None, ResultTypes(altered=f"{altered.within('result').field}: {altered.detail}")
-    return plain, compare_result(value, plain, kind)
+    types = compare_result(value, plain, kind)
+    kind.sort_sets(value, plain, types.hints)
+    return plain, types
 
 
 def decode_message(kind: ValueType, stored: Any) -> Any:

@@ -115,14 +115,15 @@ class CallRunner:
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
         """Number a call's name, and compare the call with those of earlier runs."""
-        call.call_hash = 0 if UNCHECKED.get() else call.hash()
+        inputs = () if UNCHECKED.get() else call.find_inputs()
+        call.call_hash = 0 if UNCHECKED.get() else call.hash(inputs)
         branch = current_branch(blocking or current_loop() is None)
         with self._lock:
             try:
                 surplus = self.time_limits.name_if_surplus()
                 call.name = surplus or self._names.number(call, branch, self._has_stored_end)
                 self.time_limits.made.add(call.name)
-                self._changes.note_call(call)
+                self._changes.note_call(call, inputs)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
         self._table.streams.note_call(call)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -37,7 +38,7 @@ class JobWait(DurableCall):
             )
         self._id = job
 
-    def hash(self) -> int:
+    def hash(self, inputs: Sequence[Any]) -> int:  # noqa: ARG002
         return hash_of("wait_for", [self._id])
 
     async def create(self, blocking: bool) -> Fields:

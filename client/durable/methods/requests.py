@@ -6,7 +6,7 @@ sends with the key of a checkpoint, waits until the cluster has an outcome, and 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -181,8 +181,11 @@ class _ClientCall(DurableCall):
         super().__init__(name)
         self._work, self._identity = work, identity
 
-    def hash(self) -> int:
-        return hash_of("ask", self._identity) if self._identity else 0
+    def find_inputs(self) -> Sequence[Any]:
+        return self._identity
+
+    def hash(self, inputs: Sequence[Any]) -> int:
+        return hash_of("ask", inputs) if inputs else 0
 
     async def create(self, blocking: bool) -> Fields:
         return {"value": await self._work(blocking)}

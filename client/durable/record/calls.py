@@ -61,6 +61,7 @@ from timeball.client.values.hashes import (
     inputs_of_job,
 )
 from timeball.client.values.plain import REMEDY
+from timeball.client.values.record_defaults import note_payload
 from timeball.client.values.value_types import ANY, ValueType, decode_message
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step
@@ -108,11 +109,15 @@ class DurableCall:
     def result(self, stored: Checkpoint) -> Any:
         """Return or raise the outcome of a checkpoint that is no longer pending."""
 
-    def hash(self) -> int:
-        """Return what tells this call from one with other arguments; 0 if its name says it all."""
+    def find_inputs(self) -> Sequence[Any]:
+        """Return what tells this call from others of its name."""
+        return ()
+
+    def hash(self, inputs: Sequence[Any]) -> int:  # noqa: ARG002
+        """Hash the call's inputs, or another form of them; 0 if its name says it all."""
         return 0
 
-    def exact_hash(self) -> int:
+    def exact_hash(self, inputs: Sequence[Any]) -> int:  # noqa: ARG002
         """Return a hash of the arguments that `hash` leaves out; 0 if there are none."""
         return 0
 
@@ -133,8 +138,6 @@ class ValueCall(DurableCall):
     kind = "value"
     in_thread: Future[Any] | None = None
     """The outcome of a plain function, which goes on if its async call is cancelled."""
-    _inputs: Sequence[object] = ()
-    """The arguments that `hash` has found."""
 
     def __init__(
         self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -150,12 +153,15 @@ class ValueCall(DurableCall):
         self._function, self._args, self._kwargs = function, args, kwargs
         self._type = _checked(return_type, function, f"checkpoint {name!r}")
 
-    def hash(self) -> int:
-        name, self._inputs = inputs_of_call(self._function, self._args, self._kwargs)
-        return hash_of(name, self._inputs)
+    def find_inputs(self) -> Sequence[Any]:
+        name, arguments = inputs_of_call(self._function, self._args, self._kwargs)
+        return [name, *arguments]
 
-    def exact_hash(self) -> int:
-        return exact_hash_of(self._inputs)
+    def hash(self, inputs: Sequence[Any]) -> int:
+        return hash_of(inputs[0], inputs[1:])
+
+    def exact_hash(self, inputs: Sequence[Any]) -> int:
+        return exact_hash_of(inputs[1:])
 
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
@@ -284,13 +290,16 @@ class ChildCall(DurableCall):
         self._decode = job._decode if isinstance(job, Step) else None
         self._job = self._call.job
 
-    def hash(self) -> int:
+    def find_inputs(self) -> Sequence[Any]:
+        note_payload(self._job.payload)
         encoded = encode_request([self._job.queue, self._job.payload])
-        return hash_of_job(*msgspec.msgpack.decode(encoded))
+        return msgspec.msgpack.decode(encoded, type=list[Any])
 
-    def exact_hash(self) -> int:
-        payload = msgspec.msgpack.decode(encode_request([self._job.payload]))[0]
-        return exact_hash_of(inputs_of_job(payload))
+    def hash(self, inputs: Sequence[Any]) -> int:
+        return hash_of_job(*inputs)
+
+    def exact_hash(self, inputs: Sequence[Any]) -> int:
+        return exact_hash_of(inputs_of_job(inputs[1]))
 
     async def create(self, blocking: bool) -> Fields:
         if isinstance(self._decode, ResultType):  # before the child works in vain

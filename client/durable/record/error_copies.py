@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from timeball.client.compatibility.import_paths import current_name
+from timeball.client.compatibility.import_paths import current_name, stored_module
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.durable.record.checkpoint_values import decode_value, encode_value
 from timeball.client.values import surrogates
@@ -137,7 +137,7 @@ def bases_of(error: BaseException) -> list[list[str]]:
 
 
 def _name_of(kind: type) -> list[str]:
-    return [kind.__module__, kind.__qualname__]
+    return [stored_module(kind), kind.__qualname__]
 
 
 def _read(value: Any, names: tuple[str, ...]) -> dict[str, Any]:

@@ -12,8 +12,11 @@ step it is, so its value stands.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import is_ordered
@@ -28,6 +31,7 @@ from timeball.client.messages import (
     clip,
     digest_of,
 )
+from timeball.client.values.hashes import Hashes, canonical_hashes, equivalent_hashes
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
@@ -124,14 +128,15 @@ class CodeChanges:
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""
         facts = [each.value for name, each in table.stored.items() if name.startswith(_EXACT)]
-        self._exact: dict[str, int] = {name: fact[name] for fact in facts for name in fact}
-        self._unstored_exact: dict[str, int] = {}
+        self._exact: dict[str, Any] = {name: fact[name] for fact in facts for name in fact}
+        """The exact hash by a call's name. By `$` and its name: its hash and canonical hashes."""
+        self._unstored_exact: dict[str, Any] = {}
         self._inexact: dict[str, DurableCall] = {}
         """By scoped name, a call that got a value although its exact hash differs."""
         self._told_apart: set[str] = set()
         """The names whose repeats differ in their hashes, so that the exact ones do not matter."""
 
-    def note_call(self, call: DurableCall) -> None:
+    def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
         self._unreached.pop(call.name, None)
         if self._different and (first := self._different.get(call.scoped_name)) is not None:
@@ -139,34 +144,65 @@ class CodeChanges:
         if not call.call_hash:
             return
         table = self._table.stored
-        self._note_exact(call)
-        if _differs(call, table.get(call.name)):
+        earlier = table.get(call.name)
+        if earlier is None and self._has_tried:
+            earlier = table.get(tried_marker(call.name))
+        differs, is_exact = _differs(call, earlier), None
+        if earlier is not None and differs:
+            is_exact = self._compare_forms(call, inputs, earlier)
+            differs = is_exact is None
+        self._note_exact(call, inputs, is_exact)
+        if call.name not in table:
+            self._note_canonical(call, inputs)
+            # Each fact costs a write, so those of a long loop share one.
+            if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
+                self.queue_facts()
+        if differs and call.name in table:
             self._refuse_if_repeated(call)
             self._different[call.scoped_name] = call
             self._warn(call, "was stored for", "the stored outcome is used")
         elif call.kind == "value":
             self._note_repeat(call)
-            is_retry = self._has_tried and call.name not in table
-            if is_retry and _differs(call, table.get(tried_marker(call.name))):
+            if differs:
                 self._refuse_if_repeated(call)
                 self._warn(call, "was tried with", "it gets the same checkpoint_key")
 
-    def _note_exact(self, call: DurableCall) -> None:
+    def _compare_forms(
+        self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint
+    ) -> bool | None:
+        """Compare two calls apart from fields that have their defaults.
+
+        Returns None if they differ, and otherwise whether their exact hashes agree too.
+        """
+        stored = {earlier.call_hash: self._exact.get(call.name)}
+        match self._exact.get(f"${call.name}"):
+            case (earlier.call_hash, canonical, exact):  # else it is from a call that was dropped
+                stored[canonical] = exact
+        hashes_of = partial(_hashes, call)
+        for each in chain([hashes_of(inputs)], equivalent_hashes(inputs, hashes_of)):
+            if each.hash in stored:
+                return stored[each.hash] in (None, each.exact)
+        return None
+
+    def _note_exact(self, call: DurableCall, inputs: Sequence[Any], is_exact: bool | None) -> None:
         """Such a difference is no error, because correct code may pass the current time."""
         given = call.scoped_name
         if self._first_hashes.setdefault(given, call.call_hash) != call.call_hash:
             self._told_apart.add(given)
-        if given in self._told_apart or not (exact := call.exact_hash()):
+        if given in self._told_apart or not (exact := call.exact_hash(inputs)):
             return
         known, table = self._exact.get(call.name), self._table.stored
         is_used = call.name in table or (self._has_tried and tried_marker(call.name) in table)
-        if is_used and known not in (None, exact):
+        if is_used and known not in (None, exact) and not is_exact:
             self._inexact.setdefault(given, call)
         if call.name not in table and known != exact:
             self._exact[call.name] = self._unstored_exact[call.name] = exact
-            # Each fact costs a write, so those of a long loop share one.
-            if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
-                self.queue_facts()
+
+    def _note_canonical(self, call: DurableCall, inputs: Sequence[Any]) -> None:
+        if hashes := canonical_hashes(inputs, partial(_hashes, call)):
+            key, value = f"${call.name}", [call.call_hash, *hashes]
+            if self._exact.get(key) != value:
+                self._exact[key] = self._unstored_exact[key] = value
 
     def queue_facts(self) -> None:
         """Queue the exact hashes that are not stored."""
@@ -218,6 +254,10 @@ class CodeChanges:
                 "as messages, so some may be repeats. If their arguments change between runs, "
                 "make those calls in a checkpoint"
             )
+
+
+def _hashes(call: DurableCall, inputs: Sequence[Any]) -> Hashes:
+    return Hashes(call.hash(inputs), call.exact_hash(inputs))
 
 
 def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
+from timeball.client.compatibility.import_paths import stored_module
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed.branches import is_ordered
@@ -244,7 +245,9 @@ def _whole_state(error: Exception, masker: Masker | None) -> Any:
     """Return the form of an error that comes back with the same class, text and attributes."""
     kind = type(error)
     args = list(builtin_base(kind).__reduce__(error)[1])  # with an OSError's file name
-    state = encode_value(value_type(Any), [kind.__module__, kind.__qualname__, args, vars(error)])
+    state = encode_value(
+        value_type(Any), [stored_module(kind), kind.__qualname__, args, vars(error)]
+    )
     encoded, text = msgspec.msgpack.encode(state), _describe(error)
     if len(encoded) > _MAX_STATE_BYTES or (masker is not None and masker.mask(text) != text):
         return None

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from mypy_extensions import mypyc_attr
 
+from timeball.client.definitions.canonical import canonical
 from timeball.client.errors import InvalidRequest, NotAcceptable, UnsupportedMediaType
 from timeball.client.messages import clip
 from timeball.cluster.api.encoding.decode_errors import (
@@ -174,6 +175,11 @@ def encode(message: Any, form: Format) -> bytes:
 def fingerprint(*fields: Any) -> bytes:
     """Hash a request's content, independently of its format and of the order of map keys."""
     return hashlib.blake2b(_canonical.encode(fields), digest_size=8).digest()
+
+
+def canonical_request(request: Any) -> Any:
+    """Return a request for `extend_checksum`, in a form that is independent of nested structs."""
+    return canonical(request, _canonical.encode)
 
 
 def extend_checksum(checksum: int, part: Any) -> int:

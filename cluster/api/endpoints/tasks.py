@@ -26,7 +26,7 @@ from timeball.cluster.api.calls.spec import (
     Endpoints,
     Reply,
 )
-from timeball.cluster.api.encoding.codec import extend_checksum
+from timeball.cluster.api.encoding.codec import canonical_request, extend_checksum
 from timeball.cluster.api.encoding.handler_results import (
     HandlerResult,
     parse_idempotency_key,
@@ -107,7 +107,8 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
         job = call.scope.confine(job, "", key)
     parsed = JobParser(call, request_id, key).build(job, "")
     # Of the request and not of the job, which a deploy may change before a retry.
-    checksum = extend_checksum(1, (task.name, key, replace(body, headers={}))) if request_id else 0
+    meant = (task.name, key, replace(body, headers={}))
+    checksum = extend_checksum(1, canonical_request(meant)) if request_id else 0
     pending = PendingCreate(call, request_id, parsed, checksum, warnings)
     await all_results([pending.future])
     return pending.finish()

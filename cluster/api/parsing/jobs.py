@@ -13,7 +13,7 @@ from mypy_extensions import mypyc_attr
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
-from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
+from timeball.cluster.api.encoding.codec import canonical_request, extend_checksum, fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.parsing.job_options import (
     parse_debounce,
@@ -34,6 +34,7 @@ from timeball.cluster.api.parsing.tasks import (
 from timeball.cluster.search.arguments import with_declared_mark
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import definitions, feature_levels, operations
+from timeball.cluster.state.schema.canonical import canonical_settings
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 
 # Module constants: an attribute of another module would be looked up on each use.
@@ -130,7 +131,7 @@ class _Settings:
     def fingerprinted(self) -> tuple[object, ...]:
         """Return their part of a fingerprint, which must not depend on the feature level."""
         if self._given is not None and not self._stored:
-            self._stored = (self._given.stored(),)
+            self._stored = (canonical_settings(self._given.stored()),)
         return self._stored
 
 
@@ -217,7 +218,9 @@ class JobParser:
             # The headers of a task's call, such as its trace context, differ between attempts.
             meant = {**value, "headers": None} if called and "headers" in value else value
             whole = spec if meant is sent else replace(spec, payload=meant)
-            self.checksum = extend_checksum(self.checksum, whole)
+            # A timetable is the only nested struct that is large enough for its header to grow.
+            part = canonical_request(whole) if recurs else whole
+            self.checksum = extend_checksum(self.checksum, part)
         request_hash = b""
         if key:
             given = settings.fingerprinted()
@@ -225,8 +228,9 @@ class JobParser:
             compared = without_headers(value) if ignores else value
             if marked:
                 compared = without_mark(compared)
+            retries = None if policy is None else canonical_settings(policy)
             request_hash = fingerprint(
-                queue, compared, plan.meaning, priority, partition_key, policy, timeout_ms, *given
+                queue, compared, plan.meaning, priority, partition_key, retries, timeout_ms, *given
             )
         job = _NewJob(
             queue,

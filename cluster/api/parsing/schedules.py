@@ -22,6 +22,7 @@ from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import first_after
 from timeball.cluster.schedule.validation import validate
 from timeball.cluster.state.schema import definitions
+from timeball.cluster.state.schema.canonical import canonical_settings
 from timeball.cluster.wire.timestamps import parse_timestamp
 
 Rule = definitions.Every | definitions.Cron | definitions.At
@@ -139,7 +140,7 @@ class _TimetableParser:
         )
         timetable = definitions.Timetable(_anchored(spec, now_ms, former), *bounds)
         first_ms = self._first(timetable, after_ms)
-        meaning = ("timetable", spec, *bounds)
+        meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         if first_ms is not None:
             return SchedulePlan(meaning, first_ms, 0, timetable)
         field = f"{self._field}{self._limiting(timetable)}"

@@ -25,6 +25,7 @@ from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.schema import operations, workflows
+from timeball.cluster.state.schema.canonical import canonical_settings
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import GraphPart, StepDefinition, WorkflowResult
 
@@ -233,8 +234,8 @@ def _digest_of(
 ) -> int:
     """Hash a step. The packed payload would depend on the order of its keys."""
     options = None if job.options is None else replace(job.options, task=spec.task).stored()
-    timing = (job.first_ms, job.delay_ms, job.timeout_ms, job.retry)
-    placing = (job.queue, job.priority, job.partition_key, options)
+    timing = (job.first_ms, job.delay_ms, job.timeout_ms, canonical_settings(job.retry))
+    placing = (job.queue, job.priority, job.partition_key, canonical_settings(options))
     payload = spec.payload
     if called_task(payload):
         payload = without_mark(without_headers(payload) if ignore_headers else payload)

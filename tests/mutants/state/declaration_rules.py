@@ -8,6 +8,14 @@ QUEUES = "cluster/api/endpoints/declarations/queues.py"
 
 RULES = (
     Mutant(
+        "declared-job-changes-with-new-field",
+        "A new field with its default in an argument changes no schedule.",
+        "client/tasks/declared_job.py::_equivalent_fingerprints",
+        "earlier_forms([payload])",
+        "()",
+        ["test_cancelled_schedule_stays_cancelled_when_an_argument_gains_a_field"],
+    ),
+    Mutant(
         "declared-job-ignores-stored-fingerprint",
         "An upgrade of the workers changes no schedule.",
         "client/tasks/declared_job.py::with_stored_fingerprints",

@@ -1,0 +1,201 @@
+"""Leaves out the fields of records that have their defaults, so that a new one changes no hash.
+
+A record is a dataclass, a struct or a Pydantic model. In a payload it has become a dict,
+which is recognised by having exactly the keys of a class that an annotation has named.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, combinations, islice
+from typing import Any, get_origin
+
+import msgspec
+
+from timeball.client.definitions.headers import TaskCall
+from timeball.client.values import pydantic_models
+from timeball.client.values.annotations import parts
+from timeball.client.values.plain import UNSET_FIELDS, to_plain
+from timeball.client.values.rewriting import Altered
+
+_MAX_FORMS = 64
+_MAX_PARTS = 20_000
+_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_HINT_KEYS = ("types", "hints")
+_COMPUTED = object()
+"""Stands for a default that the user's function computes. Calling it could have side effects."""
+
+_Field = tuple[frozenset[Any], str]
+"""The names of all fields of a record, and one of them."""
+_classes: dict[frozenset[Any], type] = {}
+"""The records by the keys that they have in a payload."""
+
+
+def note_records(kind: Any) -> None:
+    """Remember the records within an annotation."""
+    with suppress(NameError, TypeError):
+        for part in parts(kind, of_models=True):
+            if isinstance(cls := get_origin(part) or part, type) and _declared_fields(cls):
+                keys = set(encoded_names(cls).values())
+                if issubclass(cls, msgspec.Struct) and cls.__struct_config__.tag_field:
+                    keys.add(cls.__struct_config__.tag_field)
+                _classes[frozenset(keys)] = cls
+
+
+def note_payload(payload: Any) -> None:
+    """Remember the class of a payload that is no task's call, and so has no annotation."""
+    if not isinstance(payload, TaskCall):
+        _note_class(payload.__class__)
+
+
+_note_class = functools.lru_cache(maxsize=1_024)(note_records)
+
+
+def fields_of_record(value: Any) -> Mapping[Any, Any] | None:
+    """Return the fields of a dict, a struct, a dataclass or a model; None for any other value."""
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(type(value)):
+        names = [field.name for field in dataclasses.fields(value)]
+    elif hasattr(type(value), "__pydantic_validator__"):
+        names = list(type(value).model_fields)
+    else:
+        return None
+    return {name: getattr(value, name) for name in names}
+
+
+def without_defaults(values: Sequence[Any]) -> list[Any] | None:
+    """Return the canonical form of the values; None if no field in them has its default."""
+    omitter = _Omitter()
+    form = omitter.apply(values)
+    return form if omitter.omitted else None
+
+
+def earlier_forms(values: Sequence[Any], *, computed: bool = False) -> Iterator[list[Any]]:
+    """Yield what the values may have been before their classes gained fields, likeliest first.
+
+    With `computed`, a field whose default is computed may be new whatever its value.
+    """
+    finder = _Omitter(computed=computed)
+    finder.apply(values)
+    fields = tuple(reversed(finder.omitted))  # a new field is usually the last
+    sizes = range(1, len(fields) + 1)
+    choices = chain((fields[:n] for n in sizes), *(combinations(fields, n) for n in sizes))
+    for chosen in dict.fromkeys(islice(choices, _MAX_FORMS)):
+        yield _Omitter(chosen, computed).apply(values)
+
+
+class _Fields(dict[Any, Any]):
+    """Stands for a record, also in a set or as a key."""
+
+    __hash__ = object.__hash__  # type: ignore[assignment]
+
+
+class _Omitter:
+    """Copies values without the fields that have their defaults: all of them, or the `chosen`."""
+
+    def __init__(self, chosen: Container[_Field] | None = None, computed: bool = False) -> None:
+        self.omitted: dict[_Field, None] = {}
+        self._chosen, self._computed = chosen, computed
+        self._budget = 0
+        self._with_hints: list[tuple[dict[Any, Any], str]] = []
+
+    def apply(self, values: Sequence[Any]) -> list[Any]:
+        copies = list(values)
+        for index, value in enumerate(values):
+            if type(value) not in _SCALARS:
+                self._budget = _MAX_PARTS
+                with suppress(Exception):  # it is cyclic, or the user's class raises
+                    copies[index] = self._copy(value)
+        for holder, key in self._with_hints if self.omitted else ():
+            holder[key] = [kept for hint in holder[key] for kept in self._adjusted(hint)]
+            if not holder[key]:
+                del holder[key]
+        return copies
+
+    def _copy(self, value: Any) -> Any:
+        if type(value) in _SCALARS:
+            return value
+        is_collection = isinstance(value, list | tuple | set | frozenset)
+        inner: Any = value if is_collection else fields_of_record(value)
+        if inner is None or len(inner) > self._budget:
+            return value
+        self._budget -= len(inner)
+        if not is_collection:
+            return self._copy_fields(inner, type(value))
+        if hasattr(value, "_field_defaults"):  # a named tuple can only lose its last items
+            kept = self._copy_fields(value._asdict(), type(value))
+            if tuple(kept) == value._fields[: len(kept)]:
+                return tuple(kept.values())
+        kind = next((x for x in (list, tuple) if isinstance(value, x)), frozenset)
+        return kind(map(self._copy, value))
+
+    def _copy_fields(self, fields: Mapping[Any, Any], cls: Any) -> dict[Any, Any]:
+        names, copy = frozenset(fields), {} if cls is dict else _Fields()
+        defaults = (
+            _encoded_defaults(_classes.get(names, dict)) if cls is dict else _defaults_of(cls)
+        )
+        for name, value in fields.items():
+            is_chosen = name in defaults and (self._chosen is None or (names, name) in self._chosen)
+            if is_chosen and self._is_default(value, defaults[name]):
+                self.omitted[names, name] = None
+            else:
+                copy[self._copy(name)] = self._copy(value)
+                if name in _HINT_KEYS and type(value) is list and value:
+                    self._with_hints.append((copy, name))
+        return copy
+
+    def _is_default(self, value: Any, default: Any) -> bool:
+        if default is _COMPUTED:
+            return self._computed
+        return type(value) is type(default) and (value == default) is True
+
+    def _adjusted(self, hint: Any) -> list[Any]:
+        """A type hint lists the fields of a model that were not set, and so the new ones too."""
+        match hint:
+            case [str(text), *path] if text.startswith(UNSET_FIELDS):
+                unset = set(text.removeprefix(UNSET_FIELDS).split(","))
+                unset -= {name for _, name in self.omitted}
+                return [[UNSET_FIELDS + ",".join(sorted(unset)), *path]] if unset else []
+        return [hint]
+
+
+@functools.lru_cache(maxsize=1_024)
+def _declared_fields(cls: Any) -> Mapping[str, Any]:
+    if issubclass(cls, msgspec.Struct):
+        return {field.name: field for field in msgspec.structs.fields(cls)}
+    if dataclasses.is_dataclass(cls):
+        return {field.name: field for field in dataclasses.fields(cls)}
+    return cls.model_fields if pydantic_models.is_model_class(cls) else {}
+
+
+def encoded_names(cls: Any) -> dict[str, str]:
+    """Return the key in a payload of each field of a record; nothing for another class."""
+    return {name: getattr(x, "encode_name", name) for name, x in _declared_fields(cls).items()}
+
+
+@functools.lru_cache(maxsize=1_024)
+def _defaults_of(cls: Any) -> dict[str, Any]:
+    """A required field has its library's marker as the default, which equals no value."""
+    defaults = dict(cls._field_defaults) if issubclass(cls, tuple) else {}
+    for name, field in _declared_fields(cls).items():
+        if callable(factory := field.default_factory):
+            is_empty = factory in (list, dict, set, frozenset, tuple)
+            defaults[name] = factory() if is_empty else _COMPUTED
+        else:
+            defaults[name] = field.default
+    return defaults
+
+
+@functools.lru_cache(maxsize=1_024)
+def _encoded_defaults(cls: Any) -> dict[str, Any]:
+    defaults, names = {}, encoded_names(cls)
+    for name, default in _defaults_of(cls).items():
+        with suppress(Altered):  # the field is required, or its default cannot be sent
+            defaults[names[name]] = default if default is _COMPUTED else to_plain(default)[0]
+    return defaults

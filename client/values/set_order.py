@@ -1,0 +1,48 @@
+"""Gives an encoded set the same order in every process, so that equal values have equal digests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from numbers import Number
+from typing import Any
+from uuid import UUID
+
+from timeball.client.values.record_defaults import encoded_names, fields_of_record
+
+
+def sort_sets(value: Any, plain: Any, hints: Sequence[Sequence[Any]], depth: int = 2) -> None:
+    """Sort the lists in `plain` that stand for sets of `value`, unless a hint has their indexes.
+
+    `depth` is the position in a hint of the next step of its path.
+    """
+    pairs: Any = ()
+    if type(plain) is list and isinstance(value, list | tuple | set | frozenset):
+        pairs = zip(value, plain, strict=False)
+    elif type(plain) is dict and isinstance(value, dict):
+        pairs = zip(value.values(), plain.values(), strict=False)
+    elif type(plain) is dict:
+        pairs = (
+            (getattr(value, x, None), plain.get(key))
+            for x, key in encoded_names(type(value)).items()
+        )
+    for inner, inner_plain in pairs:
+        sort_sets(inner, inner_plain, hints, depth + 1)
+    if (
+        type(plain) is list
+        and isinstance(value, set | frozenset)
+        and not _has_fixed_hash(value)
+        and not any(len(hint) > depth and type(hint[depth]) is int for hint in hints)
+    ):
+        plain.sort(key=repr)
+
+
+def _has_fixed_hash(value: Any) -> bool:
+    """A set of such values has one order anyway, on which stored digests depend."""
+    if isinstance(value, tuple | set | frozenset):
+        return all(map(_has_fixed_hash, value))
+    if (fields := fields_of_record(value)) is not None:
+        return all(map(_has_fixed_hash, fields.values()))
+    if isinstance(value, datetime):
+        return value.tzinfo is not None
+    return isinstance(value, Number | UUID | timedelta)
