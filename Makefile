@@ -52,7 +52,7 @@ FIRST ?= 0
 .PHONY: demo wheel core core-0 core-1 check precheck lint types layers docs format \
 	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
 	test-background test-stalls test-fast test-lowest test-oldest fuzz simulate chaos timetables mutants \
-	cost setup chromium system-packages programs node_modules screenshot record-release pins clean
+	cost setup chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -216,6 +216,10 @@ cost: $(TOOLS) $(FAST_CORE)
 # The README's picture of the web UI. Needs Chromium, and takes two minutes.
 screenshot: $(TOOLS)
 	$(SCRIPT) tests/ui/screenshot.py
+
+# Upgrades real nodes and workers of earlier releases. It needs the git history, so CI does not run it.
+test-upgrade: $(TOOLS) core-0
+	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0

@@ -1,7 +1,8 @@
 """Records the installed version as a release that all later versions must stay compatible with.
 
 Run `make record-release` on the release commit. It writes `releases/<version>/`: the interface as
-facts, the data directories of a three-node cluster, and the records that those hold.
+facts, the data directories of a three-node cluster, the records that those hold, and the digests of
+a sample application.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 import aiohttp
 
 from compatibility import facts, python_interface, sample_data, server_interface
+from compatibility.digests.processes import record_digests
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -63,6 +65,7 @@ def main() -> None:
         files, archive = asyncio.run(record_cluster(Path(directory)))
     files["python"] = python_interface.describe(python_interface.exported_names())
     files |= {name: describe() for name, describe in server_interface.STATIC.items()}
+    files["digests"] = record_digests()
     target.mkdir(parents=True)
     for name, content in files.items():
         facts.write(target / f"{name}.json", content)

@@ -1,0 +1,56 @@
+"""Today's code computes the digests that earlier releases have stored, whatever a struct gains."""
+
+import msgspec
+import pytest
+
+from compatibility import facts
+from compatibility.digests.processes import record_digests
+from timeball.client import SoftTimeout
+from timeball.client import messages as m
+from timeball.client.definitions.canonical import canonical
+from timeball.client.handlers.outcomes import is_one_of
+from timeball.client.tasks.envelope import Envelope
+from timeball.cluster.state.schema import definitions
+from timeball.cluster.state.schema.canonical import canonical_settings
+
+
+def test_sample_application_has_the_digests_of_every_release():
+    current, names = record_digests(), [path.name for path in facts.releases()]
+    changes = []
+    for release in facts.releases()[names.index("0.13.0") :]:
+        recorded = facts.read(release / "digests.json")
+        changes += [f"{release.name}: {x}" for x in facts.breaking_changes(recorded, current)]
+    assert not changes, "\n".join(changes)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        m.JobPut(schedule=m.Every(1_000), priority=1),
+        m.NewJob(),
+        m.NewTaskJob(),
+        m.Cron("@daily"),
+        m.At(1),
+        m.Retry(),
+        m.TaskDefinition(),
+        Envelope("mail"),
+        definitions.RetryPolicy(),
+        definitions.Timetable(()),
+        definitions.Window("* 1 * * *"),
+        definitions.Debounce(b"", 1),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_new_fields_change_the_canonical_form_only_if_they_are_set(value):
+    kind, fields = type(value), msgspec.structs.asdict(value)
+    form = canonical_settings if kind.__struct_config__.array_like else canonical
+    added = {f"new_{number}": 1_000 for number in range(16)}  # enough for a longer header
+    grown = type(kind)(
+        kind.__name__, (kind,), {"__annotations__": dict.fromkeys(added, int), **added}
+    )
+    assert form(grown(**fields)) == form(value)
+    assert form(grown(**fields, new_3=0)) != form(value)
+
+
+def test_retry_policy_may_name_an_exception_by_its_released_module():
+    assert is_one_of(SoftTimeout(), ["timeball.client.handlers.limits.soft_timeouts.SoftTimeout"])
