@@ -69,7 +69,7 @@ def _rewind(store: Store, _from_ms: int) -> None:
         store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={CreateApiKey: create_api_key, RevokeApiKey: revoke_api_key},
     sections=(Section(13, feature_levels.API_KEYS, ApiKey, _records, _load),),
     rewind=_rewind,

@@ -263,7 +263,7 @@ def _records(store: Store) -> list[AuditRetention | AuditEntry]:
     return [log.retention, *log.entries] if log.size else []
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     wrappers={Audited: apply_audited},
     sections=(
         Section(36, feature_levels.AUDIT_LOG, AuditRetention | AuditEntry, _records, _load),

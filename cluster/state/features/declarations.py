@@ -164,7 +164,7 @@ def _load_task(store: Store, record: TaskDeclaration) -> str | None:
     return None
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={DeclareJob: declare_job, DeclareQueue: declare_queue, DeclareTask: declare_task},
     sections=(
         Section(

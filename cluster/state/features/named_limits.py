@@ -168,7 +168,7 @@ def _load(store: Store, record: AnyLimitRecord) -> str | None:
     return None
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={
         DeclareLimit: declare_limit,
         ConfigureLimit: configure_limit,

@@ -193,7 +193,7 @@ def _load(store: Store, rule: NotificationRule) -> str | None:
     return None
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={
         operations.PutNotificationRule: put_rule,
         operations.DeleteNotificationRule: delete_rule,

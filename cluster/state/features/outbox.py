@@ -137,7 +137,7 @@ def _load(store: Store, receipt: RowReceipt) -> str | None:
     return None
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={SendRow: send_row, ReleaseRows: release_rows},
     sections=(
         Section(16, feature_levels.OUTBOX, RowReceipt, lambda store: store.outbox.all(), _load),

@@ -115,7 +115,7 @@ def _rewind(store: Store, _from_ms: int) -> None:
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={
         InstructWorker: instruct_worker,
         ServeQueues: serve_queues,

@@ -141,7 +141,7 @@ def _rewind(store: Store, _from_ms: int) -> None:
         store.bulk_actions.put(replace(action, started_ms=started_ms, finished_ms=finished_ms))
 
 
-FEATURE = Feature(
+FEATURE: Feature = Feature(
     rules={StartBulk: start, StepBulk: step, StopBulk: stop},
     sections=(
         Section(
