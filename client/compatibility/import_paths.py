@@ -8,22 +8,58 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED = {
+    "agents.limits": "agents.named_limits",
     "aliases": "compatibility.import_paths",
+    "api.limits": "api.named_limits",
     "blocking": "api.sync_client",
     "celery_names": "definitions.celery_names",
+    "cli.commands.limits": "cli.commands.named_limits",
     "client": "api.client",
     "context": "handlers.context",
     "current": "api.current",
     "destination": "outbox.destination",
+    "django.limits": "django.named_limits",
     "django_project": "runtime.django_project",
+    "durable.acquisitions": "durable.methods.acquisitions",
+    "durable.batch_writer": "durable.record.batch_writer",
+    "durable.branches": "durable.observed.branches",
+    "durable.calls": "durable.record.calls",
+    "durable.checkpoint_values": "durable.record.checkpoint_values",
+    "durable.decision": "durable.record.decision",
+    "durable.error_copies": "durable.record.error_copies",
+    "durable.error_writer": "durable.methods.error_writer",
+    "durable.handles": "durable.record.handles",
+    "durable.idleness": "durable.replay.idleness",
+    "durable.interruptions": "durable.replay.interruptions",
+    "durable.introspection": "durable.observed.introspection",
+    "durable.job_waits": "durable.methods.job_waits",
+    "durable.names": "durable.record.names",
+    "durable.new_changes": "durable.methods.new_changes",
+    "durable.order": "durable.replay.order",
+    "durable.patches": "durable.methods.patches",
+    "durable.performer": "durable.methods.call_runner",
+    "durable.raised": "durable.record.raised",
+    "durable.repeats": "durable.record.repeats",
     "durable.requests": "durable.methods.requests",
+    "durable.scopes": "durable.replay.scopes",
+    "durable.script_calls": "durable.methods.script_calls",
+    "durable.script_channel": "durable.methods.script_channel",
+    "durable.streams": "durable.record.streams",
+    "durable.table": "durable.record.table",
+    "durable.threads": "durable.observed.threads",
+    "durable.time_limits": "durable.replay.time_limits",
+    "durable.turns": "durable.replay.sequencer",
+    "durable.waits": "durable.replay.waits",
+    "durable.writers": "durable.record.writers",
     "failover": "transport.failover",
     "handlers.durable": "durable",
     "handlers.durable.errors": "durable.errors",
     "handlers.durable.methods": "handlers.durable_methods",
     "handlers.durable.suspension": "handlers.durable_methods",
     "handlers.limits": "handlers.soft_timeout",
+    "handlers.limits.sleeps": "handlers.soft_timeout.sleeps",
     "handlers.limits.soft_timeouts": "handlers.soft_timeout.delivery",
+    "handlers.limits.task_limits": "handlers.task_policy",
     "headers": "definitions.headers",
     "limits": "definitions.named_limits",
     "logs": "runtime.logs",
@@ -43,8 +79,11 @@ MOVED = {
     "sensitive": "definitions.sensitive",
     "surroundings": "api.base",
     "task_arguments": "tasks.arguments",
+    "tasks.limits": "tasks.named_limits",
     "testing.blocking": "testing.sync_cluster",
     "times": "definitions.times",
+    "worker.admission": "worker.redeliveries",
+    "worker.interruptions": "worker.stopping_handlers",
 }
 """The old and current name of each moved module that programs may have imported."""
 _ROOT = "timeball.client."
@@ -76,7 +115,13 @@ class _OldNames:
         return None
 
     def exec_module(self, placeholder: ModuleType) -> None:
-        sys.modules[placeholder.__name__] = import_module(current_name(placeholder.__name__))
+        name = placeholder.__name__
+        module = import_module(current_name(name))
+        if any((_ROOT + old).startswith(f"{name}.") for old in MOVED):
+            # It stays a package of its own, so that `from it import x` looks up the old name.
+            placeholder.__path__ = module.__path__
+        else:
+            sys.modules[name] = module
 
 
 # First, or an old name within a moved package would load a second copy of its module.

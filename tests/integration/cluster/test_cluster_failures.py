@@ -417,7 +417,7 @@ async def test_data_dir_that_is_a_file_gives_a_clear_error(tmp_path: Path, data_
     )
     (tmp_path / "taken").touch()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "timeball.cluster.cli.server", "server"),
+        *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
         *("--config", str(config), "--node", "n1"),
         stderr=asyncio.subprocess.PIPE,
     )
