@@ -137,12 +137,15 @@ class Declarer:
             await asyncio.sleep(0)  # a schema may take milliseconds
         request, logged = TaskDeclarations(tuple(tasks), self.force), set[str]()
         while request.tasks:
+            delay_s = INTERVAL_S
             try:
                 results = await self._client.declare_tasks(request)
             except (Unavailable, OutcomeUnknown):
                 await asyncio.sleep(FIRST_RETRY_S)
                 continue
             except TimeballError as error:  # also of a full cluster, which needs ready workers
+                if isinstance(error, Overloaded):
+                    delay_s = FIRST_RETRY_S
                 is_older = lacks_route(error) or isinstance(error, Conflict)
                 problems = set() if is_older else {f"tasks are not declared: {error}"}
             else:
@@ -154,7 +157,7 @@ class Declarer:
                 log.warning("%s", problem)
             logged = problems
             self._settled["tasks"].set()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(delay_s)
         self._settled["tasks"].set()
 
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:

@@ -78,3 +78,12 @@ async def test_a_worker_is_ready_before_its_first_job(client, caplog):
     async with hosted(client):
         await asyncio.sleep(2)
     assert caplog.text.index("is ready") < caplog.text.index("the job runs")
+
+
+async def test_tasks_are_declared_soon_after_an_overload_has_ended(client):
+    fail(client, "declare_tasks", errors.Overloaded("busy"))
+    async with hosted(client):
+        await asyncio.sleep(1)
+        del client.declare_tasks
+        await asyncio.sleep(2)
+        assert (await client.enqueue_task("report", {})).status == "created"
