@@ -27,7 +27,7 @@ from timeball.client import errors
 from timeball.client.api.base import BaseClient
 from timeball.client.messages import JobCreated, JobsCreated
 from timeball.client.transport.flow import HttpCall, Repeat, encode, pausing
-from timeball.client.transport.http1 import ClientClosed, closed_error
+from timeball.client.transport.http1 import ClientClosed
 from timeball.client.transport.injected import raise_if_injected
 
 MAX_IN_FLIGHT = 4
@@ -86,8 +86,8 @@ class _Batch(Generic[E]):
         self._maybe_applied = self._request is not None
         try:
             await self._send_together(client)
-        except ClientClosed:
-            self.outcomes = {place: closed_error() for place in self.jobs.copy()}
+        except ClientClosed as error:
+            self.outcomes = {place: ClientClosed(*error.args) for place in self.jobs.copy()}
         self.is_settled = True
 
     def outcome(self, place: int) -> JobCreated | Exception | None:

@@ -15,6 +15,7 @@ from timeball.client.testing.dormancy import Dormancy
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
 from timeball.client.transport.http import drive
+from timeball.client.transport.http1 import ClientClosed
 from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroken
 
 T = TypeVar("T")
@@ -123,7 +124,7 @@ class VirtualNetwork:
 
     def _check(self) -> None:
         if self._gone:
-            raise RuntimeError(
+            raise ClientClosed(
                 "the cluster has shut down: stop workers and await calls before that"
             )
 
@@ -172,14 +173,14 @@ class DirectTransport:
     async def drive(self, steps: Steps[T]) -> T:
         """Run a flow; return its value or raise its exception."""
         if self._closed:
-            raise RuntimeError("the client is closed")
+            raise ClientClosed("the client is closed")
         value: T = await self._run(drive(steps, self._network.send))
         return value
 
     async def open(self, send: Send) -> Any:
         """Send a request for a stream; anything but a success is read whole."""
         if self._closed:
-            raise RuntimeError("the client is closed")
+            raise ClientClosed("the client is closed")
         return await self._run(self._network.open(send, self._run))
 
     async def close(self) -> None:

@@ -238,7 +238,7 @@ def interrupted(error: OSError, timeout_ms: int) -> NoReply:
 
 
 class ClientClosed(RuntimeError):
-    """A call has used a client after its `close`."""
+    """A call has used a client after its `close`, or after the end of its virtual cluster."""
 
 
 def closed_error() -> ClientClosed:

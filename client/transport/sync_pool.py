@@ -108,7 +108,7 @@ class SyncConnection:
     def _timed(self, until_s: float) -> socket.socket:
         """Limit the socket's next operation to the time that is left."""
         left_s = until_s - self._now_ms() / 1_000
-        self._expires_s = time.monotonic() + left_s
+        self._expires_s = _socket_time_s() + left_s
         if left_s <= 0:
             raise TimeoutError
         self.sock.settimeout(left_s)
@@ -166,12 +166,13 @@ class SyncPool:
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
         ordered = self._endpoints.in_order(url, found)
         for info in ordered:
-            expires_s = time.monotonic() + limit_s
+            expires_s = _socket_time_s() + limit_s
             try:
                 sock = _open_socket(info, endpoint.host, tls, limit_s)
                 return SyncConnection(sock, info[4][0], self._now_ms)
             except OSError as error:
-                _check_source(error, expires_s)
+                if isinstance(error, TimeoutError | InterruptedError):
+                    _check_source(error, expires_s)  # a SOCKS socket's errors have no `errno`
                 self._endpoints.avoid(url, info[4][0])
                 if info is ordered[-1] or isinstance(error, ssl.SSLError):
                     raise
@@ -197,13 +198,18 @@ class SyncPool:
             connection.close()
 
 
+def _socket_time_s(clock: Callable[[], float] = time.monotonic) -> float:
+    """Read the clock of socket timeouts. freezegun does not replace a default argument."""
+    return clock()
+
+
 def _check_source(error: OSError, expires_s: float) -> None:
     """Mark and raise an error that is not the socket's, such as an alarm handler's TimeoutError.
 
     A socket's own errors have an `errno`, except for its timeout at `expires_s`.
     """
     is_own = error.errno is not None or isinstance(error, ConnectionError | ssl.SSLError)
-    if not is_own and time.monotonic() < expires_s - _TIMER_SLACK_S:
+    if not is_own and _socket_time_s() < expires_s - _TIMER_SLACK_S:
         mark_injected(error)
         raise error
 

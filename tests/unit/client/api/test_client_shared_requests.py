@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
+from freezegun import freeze_time
 
 from timeball.client import (
     Client,
@@ -480,3 +482,29 @@ def test_a_forked_child_neither_waits_for_nor_sends_the_jobs_of_its_parent(busy_
     go.set()
     assert [call.result().job_id for call in calls] == ["0", "1"]
     assert len(peer.to(BATCH)) == 1
+
+
+def test_a_socket_timeout_is_retried_while_a_test_has_frozen_the_clock(kit):
+    with kit.serving() as peer, SyncClient(peer.url, attempt_timeout_ms=100) as client:
+        serve(kit, peer, asyncio.Event())
+        peer.then(ONE, lambda _: asyncio.sleep(1))
+        with freeze_time(real_asyncio=True):
+            assert client.create(payload="sent").job_id == "sent"
+
+
+def test_a_connection_error_without_a_number_is_retried(kit, monkeypatch):
+    def fail_once(*_):
+        monkeypatch.delattr(socket.socket, "connect")
+        raise OSError("the proxy is down")  # as the sockets of PySocks do
+
+    with kit.serving() as peer, SyncClient(peer.url) as client:
+        serve(kit, peer, asyncio.Event())
+        monkeypatch.setattr(socket.socket, "connect", fail_once)
+        assert client.create(payload="sent").job_id == "sent"
+
+
+async def test_a_shared_request_says_that_its_virtual_cluster_has_shut_down():
+    async with VirtualCluster() as cluster:
+        client = cluster.client(gather_creates_ms=1)
+    with pytest.raises(RuntimeError, match=r"shut down|closed"):
+        await client.create()
