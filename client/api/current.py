@@ -22,11 +22,12 @@ from datetime import timedelta
 from typing import Any
 
 from timeball.client.api import connection
+from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, shared_pair
-from timeball.client.api.sync_client import WORKER_LOOP, SyncClient
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.messages.durations import either
 from timeball.client.runtime.django_project import backend_options

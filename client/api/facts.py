@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar, cast
 
+from timeball.client.definitions.times import Duration
 from timeball.client.runtime.running import ON_CHANGE, calling_execution
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
@@ -35,6 +36,8 @@ class Facts:
     """Whether a replay skips it. That is right for all changes but those of a worker or a relay."""
     waits: bool = False
     """Whether it can wait for more than a response, unless `wait_ms` is 0 or `follow` is False."""
+    for_workers: bool = False
+    """Whether its wait is a worker's poll, and not a wait for what a job does."""
     of_handle: bool = False
     """Whether a handle calls it with its id first, which may still name a row in an outbox."""
     takes: Literal["", "message", "limit"] = ""
@@ -61,11 +64,10 @@ def of(method: str) -> Facts:
     return FACTS.get(method, _PRIVATE)
 
 
-def will_wait(method: str, kwargs: Mapping[str, Any]) -> bool:
-    """Whether a method that `waits` does so with these arguments."""
+def wait_limit(method: str, kwargs: Mapping[str, Any]) -> Duration | None:
+    """Return how long a method that `waits` may do so with these arguments; None is no limit."""
     keywords = {**(METHODS[method].__kwdefaults__ or {}), **kwargs}
-    wait_ms = keywords.get("wait_ms")
-    return bool(keywords.get("follow", True) and (wait_ms is None or wait_ms))
+    return keywords.get("wait_ms") if keywords.get("follow", True) else 0
 
 
 def _logged(method: Method) -> Method:

@@ -27,7 +27,7 @@ T = TypeVar("T")
 class LeaseCalls(BaseClient):
     """The methods of `Client` that `Worker` is built on."""
 
-    @facts.changes(logged=False, waits=True)
+    @facts.changes(logged=False, waits=True, for_workers=True)
     async def claim(
         self,
         *,

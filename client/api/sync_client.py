@@ -18,13 +18,14 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextvars import ContextVar
+from functools import partial
 from random import Random
 from types import MethodType, TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
 
 from timeball.client.api import facts
 from timeball.client.api.base import Transport
+from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
@@ -32,13 +33,9 @@ from timeball.client.definitions.times import Duration
 from timeball.client.runtime.running import Watch, watch_for_call, watching
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
-from timeball.client.transport.scopes import loop_and_thread
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
-"""In a worker and its handlers, the worker's `loop_and_thread`."""
 
 
 def blocking(
@@ -71,8 +68,8 @@ class SyncClient:
 
     It has the arguments, methods and exceptions of `Client`, except `gather_creates_ms`. A call
     blocks its thread for at most `timeout_ms`, plus the `wait_ms` of a long poll. It works inside a
-    running event loop, but blocks that loop. In an async task, a method that would wait, such as
-    `wait` or `stream`, therefore raises RuntimeError. Use ``with SyncClient(urls) as client``, or
+    running event loop, but blocks that loop. In an async task, a wait without a time limit
+    therefore raises RuntimeError, and any other warns. Use ``with SyncClient(urls) as client``, or
     call `close`.
 
     Args:
@@ -149,26 +146,19 @@ class SyncClient:
     ) -> Any:
         bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
         is_wait = facts.of(method.__name__).waits
-        will_wait = is_wait and facts.will_wait(method.__name__, kwargs)
         if inspect.isasyncgenfunction(method):
-            check = self._check_may_wait if will_wait else lambda: None
+            check = partial(self._check_wait, method.__name__, kwargs) if is_wait else lambda: None
             return _stepped(bound(*args, **kwargs), is_wait, check)
-        if will_wait:
-            self._check_may_wait()
+        if is_wait:
+            self._check_wait(method.__name__, kwargs)
         if (watch := watch_for_call(is_wait=is_wait)) is None:
             return run_sync(bound(*args, **kwargs))
         with watching(watch):
             return run_sync(bound(*args, **kwargs))
 
-    def _check_may_wait(self) -> None:
-        """Raise RuntimeError if a wait here would stop a worker's event loop."""
-        here = loop_and_thread()
-        if here is not None and here in (self._worker_loop, WORKER_LOOP.get()):
-            raise RuntimeError(
-                "this wait would block the worker's event loop, which may have to run the job that "
-                "it waits for. Get the job with `await task.aenqueue(...)` or `await "
-                "task.ajob(id)` and await its methods, or use current_client() or asyncio.to_thread"
-            )
+    def _check_wait(self, method: str, kwargs: Mapping[str, Any]) -> None:
+        refused_in = None if facts.of(method).for_workers else self._worker_loop
+        check_wait(facts.wait_limit(method, kwargs), refused_in)
 
     close = blocking(Client.close)
 

@@ -72,7 +72,7 @@ class WorkerCalls(BaseClient):
         call = HttpCall("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
 
-    @facts.reads(waits=True)
+    @facts.reads(waits=True, for_workers=True)
     async def cancellations(
         self, name: str, *, after: int = 0, wait_ms: Duration = 0
     ) -> messages.Cancellations:

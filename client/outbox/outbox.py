@@ -9,7 +9,7 @@ from datetime import timedelta
 from os import PathLike
 from typing import Any, NamedTuple
 
-from timeball.client.api.current import current_sync_client
+from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import Conflict
@@ -108,8 +108,7 @@ class Outbox:
             TimeoutError: The row is still pending.
         """
         limit_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
-        if limit_ms != 0:  # the row may wait for room in a queue of this worker
-            current_sync_client()._check_may_wait()
+        check_wait(limit_ms)  # the row may wait for room in a queue of this worker
         return wait_for_row([self.database], handle_id, limit_ms)
 
     def status(self) -> OutboxStatus:

@@ -41,6 +41,7 @@ from timeball.client.outbox.waiting import (
     wait_for_row,
 )
 from timeball.client.transport.flow import Send, Steps
+from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
 
@@ -98,7 +99,7 @@ class Writer(Forwarder):
 
     def sync_client(self) -> SyncClient:
         """Return its blocking form instead."""
-        client = SyncClient(middleware=self._middleware, transport=self)
+        client = _WritingClient(middleware=self._middleware, transport=self)
         self._attach(client.stepped, self._read_blocking)
         return client
 
@@ -177,6 +178,14 @@ class Writer(Forwarder):
                 if left_ms <= _THREAD_WAIT_MS:
                     raise
         return await getattr(current_client(), name)(given, **limit.options())
+
+
+class _WritingClient(SyncClient):
+    """The current client makes its waits, so it may refuse them before the wait for the relay."""
+
+    def _check_wait(self, method: str, kwargs: Mapping[str, Any]) -> None:
+        if current_loop() is not None:
+            current_sync_client()._check_wait(method, kwargs)
 
 
 async def _load(blocking: bool, value: Any) -> Any:

@@ -102,7 +102,8 @@ async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: 
     call, kind = handle._call, type_of(reply_type)  # a bad one must fail before the send
     wait_ms = duration_ms(wait_limit(None, wait), "wait")
     if wait_ms and isinstance(client := vars(handle).get("client"), SyncClient):
-        client._check_may_wait()  # before the send, or each retry would leave a request
+        # Before the send, or each retry would leave a request.
+        client._check_wait("wait_for_reply", {"wait_ms": wait_ms})
     sent: MessageSent = await call("send_request", **message)
     if wait_ms and (context := calling_execution()) is not None:
         request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=0)

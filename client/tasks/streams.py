@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import aclosing
 from typing import Any, Generic, TypeVar
 
+from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import STREAM_END, Discard, StreamEntry
@@ -40,13 +41,15 @@ class _Reader(Generic[T]):
         self._follow = follow
         self._wait_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
 
-    async def _entries(self) -> Any:
+    async def _entries(self, blocking: bool = False) -> Any:
         began_s, left_ms = time.monotonic(), self._wait_ms
         while True:
             try:
                 client, execution_id = await self._locate()
                 break
             except RowPending:
+                if blocking:
+                    check_wait(self._wait_ms)
                 if self._wait_ms is not None:
                     left_ms = self._wait_ms - int((time.monotonic() - began_s) * 1_000)
                     if left_ms <= 0:
@@ -85,7 +88,7 @@ class SyncStreamReader(_Reader[T]):
 
     def __iter__(self) -> Generator[T | Discard, None, None]:
         with watching(watch_for_call(is_wait=True)):
-            entries = run_sync(self._entries())
+            entries = run_sync(self._entries(blocking=True))
         try:
             yield from (self._take(entry) for entry in entries if not self._is_start(entry))
         finally:

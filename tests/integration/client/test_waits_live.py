@@ -1,7 +1,8 @@
 """Waits for other jobs on real nodes: what they see, their limits, and their interruption."""
 
 import asyncio
-from contextlib import aclosing, asynccontextmanager
+import sqlite3
+from contextlib import aclosing, asynccontextmanager, closing
 from datetime import timedelta
 
 import pytest
@@ -17,6 +18,7 @@ from timeball.client import (
     Worker,
     current_client,
     current_sync_client,
+    use_client,
 )
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -106,6 +108,12 @@ async def test_soft_timeout_ends_a_wait_of_a_plain_task(shared_cluster, limited)
         assert await job.result(wait=MAX_WAIT) == "scheduled"
 
 
+def pending_row(directory):
+    (outbox := Outbox(directory / "shop.db")).create_tables()
+    with closing(sqlite3.connect(directory / "shop.db")) as connection, connection:
+        return outbox, blocked.never.using(connection).enqueue()
+
+
 async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluster, tmp_path):
     def error_of(call):
         try:
@@ -116,6 +124,7 @@ async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluste
     @task(queue="blocking-waits")
     async def wait_in_loop() -> None:
         client, job = current_sync_client(), blocked.never.enqueue()
+        _, row = pending_row(tmp_path)
         waits = {
             "result": lambda: job.result(wait=BRIEFLY),
             "ask": lambda: job.ask("price", wait=BRIEFLY),
@@ -123,9 +132,13 @@ async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluste
             "events": lambda: next(client.events(after="invalid")),
             "bulk": lambda: client.wait_for_bulk("1"),
             "workflow": lambda: client.wait_for_workflow("1"),
-            "claim": lambda: client.claim(worker="w", queue="empty", wait_ms=BRIEFLY),
             "outbox": lambda: Outbox(tmp_path / "shop.db").created("outbox:1"),
-            "own client": lambda: own.wait(job.id, wait_ms=BRIEFLY),
+            "own result": lambda: blocked.never.result(own, "1"),
+            "own stream": lambda: list(own.stream("1", "out")),
+            "own bulk": lambda: own.wait_for_bulk("1"),
+            "result of a row": lambda: row.result(wait=BRIEFLY),
+            "ask of a row": lambda: row.ask("price", wait=BRIEFLY),
+            "stream of a row": lambda: list(row.stream("out", wait=BRIEFLY)),
         }
         errors = {name: error_of(wait) for name, wait in waits.items()}
         assert errors == dict.fromkeys(waits, "refused"), str(errors)
@@ -142,3 +155,25 @@ async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluste
         async with working(shared_cluster, wait_in_loop) as client:
             job = await wait_in_loop.with_options(retry=Retry(1)).submit(client)
             await job.result(wait=MAX_WAIT)
+
+
+async def test_other_bounded_waits_in_an_async_task_work_and_warn_once(shared_cluster, tmp_path):
+    @task(queue="bounded-waits", retry=Retry(1))
+    async def wait_briefly() -> None:
+        job, (outbox, row) = blocked.never.submit(own), pending_row(tmp_path)
+        for _ in range(2):
+            assert own.wait(job.id, wait_ms=5).state == "scheduled"
+            current_sync_client().claim(worker="w", queue="empty", wait_ms=5)
+            with pytest.raises(ReplyTimeout):
+                job.ask("price", wait=timedelta(milliseconds=5))
+            with pytest.raises(TimeoutError):
+                list(job.stream("out", wait_ms=5))
+            with pytest.raises(TimeoutError):
+                outbox.created(row.id, wait_ms=5)
+            with use_client(own), pytest.raises(RuntimeError, match="would block"):
+                list(row.stream("out"))  # it would wait for the relay without a limit
+
+    with SyncClient(shared_cluster.urls) as own, pytest.warns(match="event loop") as warned:
+        async with working(shared_cluster, wait_briefly) as client:
+            await (await wait_briefly.submit(client)).result(wait=MAX_WAIT)
+    assert [each.filename for each in warned] == [__file__] * 6

@@ -58,8 +58,8 @@ RULES = (
     ),
     Mutant(
         "blocking-wait-in-worker-loop",
-        "No client may block a worker's event loop with a wait.",
-        "client/api/sync_client.py::SyncClient._check_may_wait",
+        "No client may block a worker's event loop without a time limit.",
+        "client/api/blocking_waits.py::check_wait",
         "WORKER_LOOP.get()",
         "None",
         ["test_blocking_waits_in_an_async_task_are_refused_at_once"],

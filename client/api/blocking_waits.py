@@ -1,0 +1,52 @@
+"""Refuses, or warns of, a blocking wait in a worker's event loop, where it stops all async tasks.
+
+A wait without a time limit is refused, because it may need this worker and then never ends. The
+worker's own client also refuses bounded waits for jobs. Any other wait works, with a warning.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from contextvars import ContextVar
+
+from timeball.client.definitions.times import Duration, caller_level, duration_ms
+from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.transport.scopes import loop_and_thread
+
+WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
+"""In a worker and its handlers, the worker's `loop_and_thread`."""
+
+_warned: set[tuple[str, int]] = set()
+"""The file and line of each call. Python's own record is lost whenever a filter changes."""
+
+
+def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
+    """Call this before a blocking wait. Raises RuntimeError.
+
+    Args:
+        wait_ms: The time limit, if it has one.
+        refused_in: The `loop_and_thread` in which even a bounded wait is refused.
+    """
+    here = loop_and_thread()
+    if here is None or here not in (refused_in, WORKER_LOOP.get()):
+        return
+    limit_ms = MAX_DELAY_MS if wait_ms is None else duration_ms(wait_ms, "wait_ms")
+    if limit_ms <= 0:
+        return
+    if limit_ms >= MAX_DELAY_MS or here == refused_in:
+        raise RuntimeError(
+            "this wait would block the worker's event loop, which may have to run the job that "
+            "it waits for. Get the job with `await task.aenqueue(...)` or `await "
+            "task.ajob(id)` and await its methods, or use current_client() or asyncio.to_thread"
+        )
+    level = caller_level()
+    caller = sys._getframe(level - 1)
+    if (place := (caller.f_code.co_filename, caller.f_lineno)) not in _warned:
+        warnings.warn(
+            f"this wait blocks the worker's event loop, and all its async tasks, for up to "
+            f"{limit_ms} ms. Await a method of current_client(), or use asyncio.to_thread",
+            RuntimeWarning,
+            stacklevel=level,
+        )
+        _warned.add(place)
