@@ -134,7 +134,7 @@ RULES = (
         "replay-gives-a-value-to-other-arguments",
         "A repeated name does not get a value that was stored for other arguments.",
         f"{CHANGES}.note_call",
-        "differs and call.name in table",
+        "_differs(call, earlier)",
         "False",
         ["test_a_loop_over_changed_items_does_not_get_the_values_of_others"],
     ),
