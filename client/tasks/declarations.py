@@ -65,7 +65,7 @@ def _definition(task: Task[..., Any]) -> TaskDefinition:
         options = msgspec.msgpack.decode(encode_request(normalized(NewJob(**given))), type=NewJob)
         paths = [path for one in limits for path in (one.key_from, one.cost_from)]
         paths += options.debounce.paths if options.debounce else ()
-        schema = schema_of(parameters, {path.partition(".")[0] for path in paths})
+        schema = schema_of(parameters, [path for path in (*paths, *task.batch_per) if path])
         full = validated(replace(bare, options=options, limits=limits, schema=schema), "options")
         if len(msgspec.msgpack.encode(full)) <= _MAX_BYTES:
             return full

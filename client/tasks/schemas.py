@@ -1,85 +1,102 @@
-"""The JSON Schema of a task's arguments, as msgspec and Pydantic describe their annotations."""
+"""The JSON Schema of a task's arguments, with those defaults that may be published."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
-from datetime import datetime
 from enum import Enum
-from pathlib import PurePath
-from types import NoneType
 from typing import Any
 
 import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.tasks.arguments import Parameters
-from timeball.client.values import pydantic_models
-from timeball.client.values.annotations import members, parts
-from timeball.client.values.value_types import ValueType
+from timeball.client.values.schemas.keyword import KEYWORD, Schema, subschemas
+from timeball.client.values.schemas.of_types import TypeSchemas
 
-_DEFINITIONS = "$defs"
 _ANCHORS = {r"\A": "^", r"\Z": "$"}
+_ESCAPE = r"\\[dnrst^$\\.*+?()\[\]{}|/]"
+_PORTABLE_PATTERN = re.compile(
+    rf"(?:{_ESCAPE}|\[\^?+(?:{_ESCAPE}(?!-[^]])|\\-|(?!--|&&|~~)[^][\\])++]|\(\?:|\((?!\?)"
+    r"|(?:[*+?]|\{\d{1,3}(?:,\d{0,3})?})(?!\+)|[^][\\(*+?{}])*+"
+)
+"""The syntax that Python shares with JSON Schema. There, `\\w` would refuse "José"."""
+_BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 
 
-def schema_of(parameters: Parameters, compared: Collection[str]) -> dict[str, Any]:
-    """Return the schema of a call's `args`. `compared` are those that limits or a debounce read.
+def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
+    """Return the schema of a call's `args`. Keys and costs come from the paths in `compared`.
 
-    The cluster needs the defaults of those. Other defaults are published only if they cannot be a
-    secret, as a string can.
+    The cluster needs the defaults on those paths. Other defaults are published only if they cannot
+    be a secret, as a string can.
     """
-    schema: dict[str, Any] = {"type": "object", "properties": {}, "additionalProperties": False}
+    schema: Schema = {"type": "object", "properties": {}, "additionalProperties": False}
+    definitions: dict[str, Schema] = {}
     named = parameters.signature.parameters
     for name, parameter in named.items():
         kind = parameters.type_of(name)
-        own = _portable(_schema_of_type(kind, f"#/{_DEFINITIONS}/{name}."))
-        if [each for each in members(kind.kind) if each is not NoneType] == [datetime]:
-            own["format"] = "date-time"  # which msgspec omits if the time zone is optional
-        for title, definition in own.pop(_DEFINITIONS, {}).items():
-            schema.setdefault(_DEFINITIONS, {})[f"{name}.{title}"] = definition
+        own = TypeSchemas(kind, name, definitions).describe(kind.kind)
         if parameter.kind is parameter.VAR_KEYWORD:
             schema["additionalProperties"] = own
-            continue
-        schema["properties"][name] = own
-        default, is_secret = parameter.default, name in parameters.sensitive
+        else:
+            schema["properties"][name] = own
+    schema |= {KEYWORD: {}, "$defs": definitions} if definitions else {KEYWORD: {}}
+    # Afterwards no two parts are one object.
+    schema = msgspec.json.decode(msgspec.json.encode(schema), type=Schema)
+    paths = [path.split(".") for path in compared]
+    public = [path for path in paths if path[0] not in parameters.sensitive]
+    needed = {id(part) for path in public for part in _along(schema, schema, path, set())}
+    _make_publishable(schema, needed)
+    for name, own in schema["properties"].items():
+        default, is_secret = named[name].default, name in parameters.sensitive
+        is_compared = any(path[0] == name for path in paths)
         is_harmless = isinstance(default, int | float | Enum | None)
-        if default is parameter.empty or (is_secret and name in compared and default is not None):
+        if default is named[name].empty or (is_secret and is_compared and default is not None):
             schema.setdefault("required", []).append(name)
-        elif name in compared or (is_harmless and not is_secret):
+        elif default is None:  # also where the annotation forgets it, as in `user: str = None`
+            own["default"] = None
+        elif is_compared or (is_harmless and not is_secret):
             with suppress(InvalidRequest):  # a caller could not pass it either, such as a sentinel
                 others = frozenset(named.keys() - {name})
-                own["default"] = parameters.encode({name: default}, others)[0][name]
+                plain, _ = parameters.encode({name: default}, others, compared=[name])
+                own["default"] = plain[name]
     return schema
 
 
-def _schema_of_type(kind: ValueType, prefix: str) -> dict[str, Any]:
-    """A type that neither library can describe accepts any value, which the worker then checks."""
-    template = prefix + "{name}"
-    with suppress(Exception):  # annotations may run the user's code
-        if kind.has_dumpers or any(map(pydantic_models.is_used_by, parts(kind.kind))):
-            return pydantic_models.json_schema(kind.kind, template.format(name="{model}"))
-    with suppress(Exception):
-        return msgspec.json.schema(kind.kind, schema_hook=_other_type, ref_template=template)
-    return {}
+def _along(root: Schema, part: Any, path: list[str], seen: set[Any]) -> Iterator[Schema]:
+    """Yield the schemas on the way to the value at `path`, and all within that value."""
+    if not isinstance(part, dict) or (id(part), len(path)) in seen:
+        return
+    seen.add((id(part), len(path)))
+    yield part
+    target = root.get("$defs", {}).get(part.get("$ref", "").rpartition("/")[2])
+    for same in (target, *part.get("anyOf", ())):
+        yield from _along(root, same, path, seen)
+    inner = list(subschemas(part))
+    if path:
+        fields = part.get("properties", {}) | dict(enumerate(part.get("prefixItems", ())))
+        name = part.get(KEYWORD, {}).get("attributes", {}).get(path[0], path[0])
+        inner = [fields.get(name, part.get("additionalProperties"))]
+    for each in inner:
+        yield from _along(root, each, path[1:], seen)
 
 
-def _portable(part: Any, is_schema: bool = True) -> Any:
-    """Remove the defaults of fields that may be secrets, and Python's own anchors in patterns."""
-    if isinstance(part, list):
-        return [_portable(each) for each in part]
-    if not isinstance(part, dict):
-        return part
-    copy = {
-        key: _portable(inner, not is_schema or key != "properties") for key, inner in part.items()
-    }
-    if is_schema and isinstance(copy.get("default"), str | list | tuple | dict):
-        del copy["default"]
-    if isinstance(pattern := copy.get("pattern"), str):
-        copy["pattern"] = re.sub(r"\\.", lambda found: _ANCHORS.get(found[0], found[0]), pattern)
-    return copy
-
-
-def _other_type(kind: type) -> dict[str, Any]:
-    is_text = isinstance(kind, type) and issubclass(kind, PurePath | str)
-    return {"type": "string"} if is_text else {"description": getattr(kind, "__name__", "any")}
+def _make_publishable(part: Schema, needed: set[int]) -> None:
+    """Remove the defaults that may be secrets, and what other validators would misread."""
+    if isinstance(part.get("default"), str | list | dict) and id(part) not in needed:
+        del part["default"]
+    elif part.get("uniqueItems") and isinstance(part.get("default"), list):
+        part["default"].sort(key=repr)  # so that every process declares the same
+    if "enum" in part and id(part) not in needed:
+        part.get(KEYWORD, {}).pop("names", None)  # they would double the size of a large enum
+    for name in _BOUNDS:
+        if not isinstance(part.get(name, 0), int | float):  # an infinity, or a date
+            del part[name]
+    pattern = re.sub(
+        r"\\.", lambda found: _ANCHORS.get(found[0], found[0]), part.pop("pattern", "")
+    )
+    if pattern and _PORTABLE_PATTERN.fullmatch(pattern):
+        part["pattern"] = pattern
+    for each in subschemas(part):
+        _make_publishable(each, needed)

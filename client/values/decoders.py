@@ -70,6 +70,8 @@ class Decoders:
         self._keeps_plain = keeps_plain
         self.dumpers: list[tuple[Any, pydantic_models.Convert]] = []
         """The parts that only Pydantic can encode, each with the function that does."""
+        self.loaded: list[Any] = []
+        """The parts that Pydantic decodes, apart from single models."""
         self.choices: dict[str, type] = {}
         """The classes in unions whose members may look alike once they have travelled."""
         self._built: list[tuple[Any, list[Decoder]]] = []
@@ -107,6 +109,7 @@ class Decoders:
         if self._with_pydantic and is_beyond_msgspec and _suits_pydantic(kind):
             with suppress(TypeError):
                 if (load := self._by_pydantic(kind, written)) is not None:
+                    self.loaded.append(kind)
                     return load
         if origin is Annotated:
             return self._annotated(kind)

@@ -7,6 +7,7 @@ that is an array or has been one.
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from datetime import date, timedelta
 from typing import Any
 
@@ -56,27 +57,35 @@ def item_of(scalar: Any) -> Any:
     return item if isinstance(item, date | timedelta) and "[M]" not in scalar.dtype.str else None
 
 
+def concrete_class(cls: Any) -> Any:
+    """Return the class that the values of a scalar class get, such as `int64` for `integer`."""
+    import numpy as np
+
+    abstract: dict[Any, Any] = {
+        np.floating: np.float64,
+        np.integer: np.int64,
+        np.signedinteger: np.int64,
+    }
+    return abstract.get(cls, cls)
+
+
 def to_scalar(cls: Any, value: Any) -> Any:
     """Convert a built-in value to a scalar class. Raises ValueError."""
     import numpy as np
 
     if cls is np.timedelta64:
         return np.timedelta64(msgspec.convert(value, timedelta))
-    abstract: dict[Any, Any] = {
-        np.floating: np.float64,
-        np.integer: np.int64,
-        np.signedinteger: np.int64,
-    }
-    try:
+    with suppress(TypeError, OverflowError):
         if cls in (np.number, np.generic):
             return np.array(value)[()]
         if cls is np.bytes_:
             value = msgspec.convert(value, bytes)
-        if isinstance(value, dict | list | None):
-            raise TypeError(type(value).__name__)
-        return abstract.get(cls, cls)(value)
-    except (TypeError, OverflowError):
-        raise ValueError(f"expected a value that fits {cls.__name__}") from None
+        if not isinstance(value, dict | list | None):
+            scalar = concrete_class(cls)(value)
+            # numpy would make 1.9 the integer 1, and "false" true.
+            if scalar.dtype.kind not in "biu" or scalar.item() == value:
+                return scalar
+    raise ValueError(f"expected a value that fits {cls.__name__}")
 
 
 def encode_array(array: Any) -> dict[str, Any]:

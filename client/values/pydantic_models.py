@@ -42,15 +42,12 @@ def has_constraints(annotation: Any) -> bool:
     )
 
 
-def is_used_by(annotation: Any) -> bool:
-    """Return whether this is a model, or has constraints that only Pydantic checks."""
-    return is_model_class(annotation) or has_constraints(annotation)
-
-
-def json_schema(annotation: Any, ref_template: str) -> dict[str, Any]:
+def json_schema(annotation: Any, ref_template: str, generator: Any) -> dict[str, Any]:
     """Return the JSON Schema of what `dump` produces. Raises TypeError or Pydantic's errors."""
     by_alias = is_model_class(annotation) and _has_ambiguous_names(annotation)
-    return _adapter(annotation).json_schema(by_alias=by_alias, ref_template=ref_template)
+    return _adapter(annotation).json_schema(
+        by_alias=by_alias, ref_template=ref_template, schema_generator=generator
+    )
 
 
 def parses(annotation: Any) -> bool:

@@ -53,6 +53,7 @@ class ValueType:
         choices: The classes that a type hint may choose from, by name.
         simple_types: The types of which every value is valid and arrives as it is, such as `int`.
         has_dumpers: Whether Pydantic encodes a part of it, so that each value needs `adapt`.
+        loaded: The parts that Pydantic decodes, apart from single models.
         fields: Finds the fields that were renamed since a value was stored.
     """
 
@@ -62,6 +63,7 @@ class ValueType:
         self.kind = kind
         self.decode = decoders.build(kind)
         self.choices = decoders.choices
+        self.loaded = decoders.loaded
         self._dumpers = decoders.dumpers
         self.has_dumpers = bool(decoders.dumpers)
         self.fields = FieldCheck(kind)
@@ -99,6 +101,10 @@ class ValueType:
             with suppress(TypeError):  # Pydantic decodes it only within its union
                 kinds.append(value_type(each))
         return {each.key: each for each in (*kinds, self)}
+
+    def is_dumped(self, part: Any) -> bool:
+        """Return whether Pydantic encodes this part of the annotation."""
+        return any(part == each for each, _ in self._dumpers)
 
     def encode(self, value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
         """Return a value as it travels. Raises `Altered`, or `TooLarge` for `field`."""

@@ -52,6 +52,7 @@ from timeball.cluster.state.features import (
 from timeball.cluster.state.features.bulk import steps as bulk_steps
 from timeball.cluster.state.hooks import Feature, Rule
 from timeball.cluster.state.indexes.durable import Need
+from timeball.cluster.state.indexes.idempotency_keys import short_fingerprint
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import Execution, Job, RunDetails
@@ -59,6 +60,7 @@ from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import bounds, feature_levels, operations
+from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -342,6 +344,11 @@ class StateMachine(StateReader):
     def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
         """Return the keys of named limits that do not allow a scheduled execution's next lease."""
         return limit_usage.obstacles_of(self._store, execution, now_ms)
+
+    def reuses_key(self, new: NewJob) -> bool:
+        """Return whether a different request holds this job's idempotency key."""
+        holder = jobs.holder_of_key(self._store, new) if new.idempotency_key else None
+        return holder is not None and holder.fingerprint != short_fingerprint(new.fingerprint)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from contextlib import suppress
 
 from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
@@ -34,7 +35,7 @@ from timeball.cluster.api.encoding.handler_results import (
 )
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
-from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.task_calls import job_of_call
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.schema import feature_levels
@@ -102,10 +103,20 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
     except NotFound:
         await services.confirm_current()  # a deposed leader may not know it
         task = _find(call, request.parameters["task"], body.queue)
-    job, warnings = job_of_call(task, body, key)
-    if call.scope is not None:
-        job = call.scope.confine(job, "", key)
-    parsed = JobParser(call, request_id, key).build(job, "")
+
+    def parse(*, as_written: bool) -> tuple[ParsedJob, list[str]]:
+        parser = JobParser(call, request_id, key)
+        job, parser.debounced, warnings = job_of_call(task, body, key, as_written=as_written)
+        if call.scope is not None:
+            job = call.scope.confine(job, "", key)
+        return parser.build(job, ""), warnings
+
+    parsed, warnings = parse(as_written=False)
+    if services.state.reuses_key(parsed.job):
+        # An older node or declaration has stored the first call in its caller's spelling.
+        with suppress(InvalidRequest):
+            if not services.state.reuses_key((written := parse(as_written=True)[0]).job):
+                parsed = written
     # Of the request and not of the job, which a deploy may change before a retry.
     meant = (task.name, key, replace(body, headers={}))
     checksum = extend_checksum(1, canonical_request(meant)) if request_id else 0
@@ -130,7 +141,7 @@ async def preview_task(call: ApiCall) -> messages.TaskJobPreview:
     await call.wait_until_fresh()
     call.require_access(body.queue)
     task = _find(call, call.request.parameters["task"], body.queue)
-    job, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
+    job, _, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
     return messages.TaskJobPreview(to_builtins(job), warnings)
 
 

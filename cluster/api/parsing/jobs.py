@@ -148,6 +148,8 @@ class JobParser:
         services = call.services
         self.call: Final = call
         self.checksum = 0
+        self.debounced: dict[str, Any] | None = None
+        """The arguments that a debounce compares, if not those of the payload."""
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
             self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
@@ -287,7 +289,8 @@ class JobParser:
         if spec.pin:
             self._services.require_level(feature_levels.PINNED_RUNS, "a pinned job")
         if spec.debounce is not None:
-            debounce = parse_debounce(spec, value, called, prefix)
+            compared = value if self.debounced is None else {"args": self.debounced}
+            debounce = parse_debounce(spec, compared, called, prefix)
             # Checked here, so that a follow-up fails only its attempt.
             self._services.require_level(feature_levels.DEBOUNCE, "a debounced job")
             options = replace(options, debounce=debounce)

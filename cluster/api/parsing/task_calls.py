@@ -6,10 +6,10 @@ It also derives the keys of a job again when its arguments are edited.
 from __future__ import annotations
 
 import functools
+import operator
+from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime, time
-from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -19,18 +19,15 @@ from timeball.client.definitions.headers import checked_headers
 from timeball.client.definitions.named_limits import Limit
 from timeball.client.definitions.sensitive import Masker
 from timeball.client.errors import Conflict, InvalidRequest
-from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip, is_reference
+from timeball.client.messages import LimitUse, TaskDefinition, TaskLimit, clip
 from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.parsing.task_arguments import ArgumentSchema, Reading
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import TaskDeclaration
 
-if TYPE_CHECKING:
-    from jsonschema_rs import Validator
-
-_MAX_ERRORS = 10
 _NOT_OPTIONS = ("args", "queue", "headers", "limits")
 _KEPT = (
     "the cluster cannot derive {} from the new arguments, so nothing of that has changed: if it"
@@ -39,53 +36,43 @@ _KEPT = (
 _decode = msgspec.msgpack.Decoder(TaskDefinition).decode
 
 
-def _parses_as(kind: type, text: str) -> bool:
-    try:
-        msgspec.convert(text, kind)
-    except msgspec.ValidationError:
-        return False
-    return True
-
-
-_FORMATS: dict[str, Any] = {
-    "date-time": functools.partial(_parses_as, datetime),
-    "time": functools.partial(_parses_as, time),
-}
-"""Unlike JSON Schema, Python allows these without a time zone."""
-
-
 @functools.lru_cache(maxsize=256)
-def _compiled(packed: bytes) -> tuple[TaskDefinition, Validator]:
-    """Raises ValueError for an invalid schema, or one that refers to another document."""
-    import jsonschema_rs  # a node that serves only Python saves its memory
-
+def _compiled(packed: bytes) -> tuple[TaskDefinition, ArgumentSchema]:
+    """Raises ValueError for an invalid schema."""
     definition = _decode(packed)
-    # With a mask, no error repeats a value, which may be sensitive.
-    return definition, jsonschema_rs.validator_for(
-        definition.schema, formats=_FORMATS, validate_formats=True, mask="the value", offline=True
-    )
+    if any(".__" in path for path in _key_paths(definition)):  # they lead to the node's own objects
+        definition = TaskDefinition(refusal="a key or a cost comes from a special attribute")
+    return definition, ArgumentSchema(definition.schema)
+
+
+class CalledJob(NamedTuple):
+    """The job of a call, the arguments that its debounce compares, and warnings for the caller."""
+
+    job: messages.NewJob
+    debounced: dict[str, Any]
+    warnings: list[str]
 
 
 def job_of_call(
-    task: TaskDeclaration, body: messages.NewTaskJob, key: str
-) -> tuple[messages.NewJob, list[str]]:
-    """Return the job, with the idempotency `key` if any, and warnings for the caller.
+    task: TaskDeclaration, body: messages.NewTaskJob, key: str, *, as_written: bool = False
+) -> CalledJob:
+    """Return the job, with the idempotency `key` if any. `as_written` keeps the caller's spelling.
 
     Raises InvalidRequest or TooLarge for the call, and Conflict for the declaration.
     """
     try:
-        definition, validator = _compiled(task.definition)
+        definition, schema = _compiled(task.definition)
     except ValueError as error:
         raise _uncallable(task, f"its schema is invalid: {_summary(error)}") from None
     if definition.refusal:
         raise _uncallable(task, definition.refusal)
-    args, defaults = _with_defaults(definition, _checked_arguments(body.args, validator))
-    options = definition.options
-    for path in options.debounce.paths if options.debounce else ():
-        if (name := path.partition(".")[0]) in defaults:
-            args.setdefault(name, defaults[name])
+    schema = schema.as_written() if as_written else schema
+    args, options = schema.checked(_arguments(body.args)), definition.options
+    debounced = _debounced(schema, args, options.debounce.paths) if options.debounce else {}
+    args |= {name: value for name, value in debounced.items() if name not in args}
+    values = _with_key_values(definition, schema, args)
     if options.batch is not None and definition.batch_per:
-        options = replace(options, batch=replace(options.batch, key=_batch_key(definition, args)))
+        options = replace(options, batch=replace(options.batch, key=_batch_key(definition, values)))
     try:
         headers = checked_headers(body.headers, task.name)
     except (TypeError, ValueError) as error:
@@ -97,7 +84,7 @@ def job_of_call(
         options,
         queue=task.queue,
         payload={field: value for field, value in call.items() if value},
-        limits=_uses(definition, body.limits, defaults | args),
+        limits=_uses(definition, body.limits, values),
         **{k: v for k, v in given if v is not msgspec.UNSET and k not in _NOT_OPTIONS},
     )
     if headers and (key or job.idempotency_key):
@@ -105,7 +92,7 @@ def job_of_call(
         if rule.ignore_headers is msgspec.UNSET:
             job = replace(job, idempotency=replace(rule, ignore_headers=True))
     skipped = f"the `before_enqueue` hooks and create middleware of task {name!r} did not run"
-    return job, [skipped] if definition.has_hooks else []
+    return CalledJob(job, debounced, [skipped] if definition.has_hooks else [])
 
 
 class EditedKeys(NamedTuple):
@@ -154,63 +141,64 @@ def _declared_edit(
     tasks = state.declarations.tasks.named(name) if name == called_task(former) else {}
     if queue in tasks:
         old, new = former.get("args", {}), payload.get("args", {})
-        with suppress(ValueError):  # its schema is invalid
-            definition = _compiled(tasks[queue].definition)[0]
+        with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
+            definition, schema = _compiled(tasks[queue].definition)
             if isinstance(old, dict) and isinstance(new, dict) and not django_call(old):
-                old, defaults = _with_defaults(definition, old)
-                return definition, defaults | old, defaults | _with_defaults(definition, new)[0]
+                old, new = (_with_key_values(definition, schema, each) for each in (old, new))
+                return definition, old, new
     return TaskDefinition(), {}, {}
 
 
-def _with_defaults(
-    definition: TaskDefinition, given: dict[str, Any]
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return a call's arguments as Python would send them, and the published defaults."""
-    args, defaults = dict(given), {}
-    for name, schema in definition.schema.get("properties", {}).items():
-        if isinstance(schema, dict) and "default" in schema:
-            defaults[name] = schema["default"]
-        if isinstance(args.get(name), str) and _is_uuid(schema):
-            args[name] = args[name].lower()  # so that limits and debouncing see equal values
-    return args, defaults
+def _debounced(
+    schema: ArgumentSchema, args: dict[str, Any], paths: Sequence[str]
+) -> dict[str, Any]:
+    """As with `enqueue`, a default that lacks a field of `paths` stays omitted."""
+    found = schema.completed(args, paths, Reading.DEBOUNCE)
+    for name, *fields in (path.split(".") for path in paths):
+        if name in found and name not in args:
+            try:
+                functools.reduce(operator.getitem, fields, found[name])
+            except (KeyError, TypeError):
+                del found[name]
+    return found
+
+
+def _with_key_values(
+    definition: TaskDefinition, schema: ArgumentSchema, args: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments, with those that limits and batches read as Python has them."""
+    return args | schema.completed(args, _key_paths(definition), Reading.KEYS)
+
+
+def _key_paths(definition: TaskDefinition) -> list[str]:
+    paths = [path for limit in definition.limits for path in (limit.key_from, limit.cost_from)]
+    return [*paths, *definition.batch_per]
 
 
 def _batch_key(definition: TaskDefinition, args: dict[str, Any]) -> str:
     values = [_value_at(args, path) for path in definition.batch_per]
-    return messages.batch_key(values, bool(definition.sensitive))
+    try:
+        return messages.batch_key(values, bool(definition.sensitive))
+    except TypeError as error:
+        raise InvalidRequest.at("args", f"batches cannot be per these values: {error}") from None
 
 
-def _checked_arguments(given: Any, validator: Validator) -> dict[str, Any]:
-    """An argument in the object store is checked only by the worker."""
+def _arguments(given: Any) -> dict[str, Any]:
     args = {} if given is None else given
     if not isinstance(args, dict):
         raise InvalidRequest.at("args", 'expected the arguments by name, such as {"order": 1042}')
     pack_value(args, "args")
-    plain = msgspec.to_builtins(args)
-    errors = (
-        messages.FieldError(".".join(map(str, ("args", *error.instance_path))), _summary(error))
-        for error in validator.iter_errors(plain)
-        if not (error.instance_path and is_reference(args.get(str(error.instance_path[0]))))
-    )
-    if found := list(islice(errors, _MAX_ERRORS)):
-        detail = "; ".join(f"{one.field}: {one.detail}" for one in found)
-        raise InvalidRequest(detail, errors=found)
     return args
 
 
 def _value_at(value: Any, path: str) -> Any:
-    for name in path.split("."):
-        if not isinstance(value, dict) or name not in value:
-            raise InvalidRequest.at(f"args.{path}", "required, because batches are per its value")
-        value = value[name]
+    try:
+        for name in path.split("."):
+            value = value[name] if isinstance(value, dict) else getattr(value, name)
+    except (KeyError, AttributeError):
+        detail = "required, because batches are per its value"
+        raise InvalidRequest.at(f"args.{path}", detail) from None
     return value
-
-
-def _is_uuid(schema: Any) -> bool:
-    members = schema.get("anyOf", [schema]) if isinstance(schema, dict) else []
-    uuid = {"type": "string", "format": "uuid"}.items()
-    present = [one for one in members if one != {"type": "null"}]
-    return bool(present) and all(type(one) is dict and uuid <= one.items() for one in present)
 
 
 def _uses(
@@ -246,7 +234,7 @@ def _use(declared: TaskLimit, arguments: dict[str, Any], masker: Masker | None) 
 
 def _keys(value: Any) -> Any:
     """A tuple, which can be a key, arrives as a list."""
-    if isinstance(value, dict):
+    if type(value) is dict:
         return {name: _keys(inner) for name, inner in value.items()}
     return tuple(value) if isinstance(value, list) else value
 

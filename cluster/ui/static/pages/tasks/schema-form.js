@@ -29,7 +29,7 @@ function argumentsOf(definition) {
   return Object.entries(root.properties ?? {}).map(([name, given]) => {
     const schema = resolved(root, given);
     const required = Boolean(root.required?.includes(name));
-    return { name, schema, type: schema.enum ? "enum" : schema.type, required };
+    return { name, schema, type: schema.enum ? "enum" : [schema.type].flat()[0], required };
   });
 }
 

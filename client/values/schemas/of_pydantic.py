@@ -1,0 +1,189 @@
+"""The schemas of the types that Pydantic decodes. Importing this module imports Pydantic."""
+
+from __future__ import annotations
+
+from enum import Flag
+from typing import Any
+
+from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core import to_jsonable_python
+
+from timeball.client.values.pydantic_models import TAG, is_model_class
+from timeball.client.values.schemas.keyword import (
+    EMPTY_FACTORIES,
+    KEYWORD,
+    Schema,
+    flag_schema,
+    with_facts,
+)
+
+_PARSED = {
+    *("bytes", "complex", "date", "datetime", "decimal", "fraction", "multi-host-url"),
+    *("time", "timedelta", "url", "uuid"),
+}
+_NOT_RULES = ("metadata", "serialization", "ref")
+_SETTINGS = {
+    "str": ("str_", "regex_engine"),
+    "bytes": ("val_json_bytes", "ser_json_bytes"),
+    "decimal": ("allow_inf_nan",),
+    "url": ("url_",),
+    **dict.fromkeys(
+        ("date", "datetime", "time", "timedelta"), ("ser_json_t", "val_temporal", "strict")
+    ),
+}
+"""The beginnings of the names of the settings that apply to each type."""
+_TAGGED_BYTES = {
+    "type": "object",
+    "properties": {
+        TAG: {
+            "type": "array",
+            "prefixItems": [{"const": "bytes"}, with_facts({"type": "string"}, type="bytes")],
+            "minItems": 2,
+            "maxItems": 2,
+        }
+    },
+    "required": [TAG],
+    "additionalProperties": False,
+}
+
+
+class PydanticSchemas(GenerateJsonSchema):
+    """Adds `x-python` to Pydantic's schemas, and corrects those that differ from its validation."""
+
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
+    _settings: dict[str, Any] = {}  # noqa: RUF012 (only ever replaced)
+    _is_sent_by_msgspec = False
+
+    def generate_inner(self, schema: Any) -> Schema:
+        serialiser = schema.get("serialization", {})
+        outer = self._settings, self._is_sent_by_msgspec
+        self._settings = schema.get("config", self._settings)
+        self._is_sent_by_msgspec &= schema["type"] != "model"
+        try:
+            described = super().generate_inner(schema)
+        finally:
+            self._settings, self._is_sent_by_msgspec = outer
+        is_definition = "$ref" in described and "ref" in schema
+        target = self.resolve_ref_schema(described) if is_definition else described
+        completed = self._completed(schema, dict(target))
+        if _is_application_code(serialiser.get("function")):
+            completed = self._or_serialised(completed, serialiser)
+        if not is_definition:
+            return completed
+        target.clear()
+        target.update(completed)
+        return described
+
+    def _or_serialised(self, described: Schema, serialiser: Any) -> Schema:
+        """Also accept what the application's serialiser returns, because `enqueue` sends that."""
+        if "core" in described.get(KEYWORD, {}):  # its parser decides
+            return {name: each for name, each in described.items() if name != "type"}
+        returned = self.generate_inner(serialiser.get("return_schema", {"type": "any"}))
+        default = {"default": described.pop("default")} if "default" in described else {}
+        return {"anyOf": [described, returned], **default}
+
+    def _completed(self, schema: Any, described: Schema) -> Schema:
+        kind = schema["type"]
+        if kind in _PARSED or kind == "str" or "multiple_of" in schema:
+            return self._single_value(schema, described)
+        if kind.startswith("function-") and _is_application_code(schema["function"]["function"]):
+            return with_facts(described, has_validator=kind != "function-after")
+        if kind.startswith("function-") or kind == "lax-or-strict":
+            if schema.get("schema", {}).get("type") in ("url", "multi-host-url"):
+                return self._single_value(schema["schema"], described)
+            # Pydantic parses it in Python, and its format says how.
+            if "format" in described and _core_type(described) in ("str", "bytes"):
+                described.pop("anyOf", None)  # a strict and a lax string
+                return described | {KEYWORD: {"type": described["format"]}}
+        if kind == "json":
+            return with_facts(described, type="json")
+        if "keys_schema" in schema:
+            # Pydantic's `patternProperties` would let all other keys pass, with any value.
+            described.pop("propertyNames", None)
+            for values in described.pop("patternProperties", {}).values():
+                described["additionalProperties"] = values
+            keys = self.generate_inner(schema["keys_schema"])
+            return with_facts(described, keys=keys != {"type": "string"} and keys)
+        if kind == "named-tuple":
+            names = schema["cls"]._fields
+            return with_facts(described, attributes={name: at for at, name in enumerate(names)})
+        if kind == "model-fields":
+            return self._with_aliases(schema["fields"], described)
+        is_smart = kind == "union" and schema.get("mode") != "left_to_right"
+        return with_facts(described, is_smart=is_smart and "anyOf" in described)
+
+    def _single_value(self, schema: Any, described: Schema) -> Schema:
+        kind = schema["type"]
+        core = {name: rule for name, rule in schema.items() if name not in _NOT_RULES}
+        prefixes = _SETTINGS.get(kind, ())
+        config = {name: each for name, each in self._settings.items() if name.startswith(prefixes)}
+        if core == {"type": "str"} and not config:
+            return described
+        constraints = {}
+        if not isinstance(pattern := core.get("pattern", ""), str):
+            constraints = {"pattern": core.pop("pattern").pattern, "flags": int(pattern.flags)}
+        elif pattern and (config | core).get("regex_engine") == "python-re":
+            constraints = {"pattern": core.pop("pattern")}
+        if kind == "decimal":  # its bounds would be rounded to floats
+            described = {"type": ["string", "number"], "format": "decimal"}
+        elif any(each != "iso8601" for name, each in config.items() if "ser_json_t" in name):
+            described = described | {"type": ["string", "number"]}
+        elif kind == "bytes":
+            described = described | _TAGGED_BYTES | {"type": ["string", "object"]}
+        described = with_facts(
+            described, is_sent_by_msgspec=self._is_sent_by_msgspec and kind == "timedelta"
+        )
+        core = to_jsonable_python(core, inf_nan_mode="strings")
+        return with_facts(described, core=core, config=config, constraints=constraints)
+
+    def _with_aliases(self, fields: dict[str, Any], described: Schema) -> Schema:
+        """The worker reads a field by its alias too, so the node must check that property."""
+        properties, aliases = described["properties"], {}
+        for name, field in fields.items():
+            given = field.get("validation_alias", [])
+            for path in [[given]] if isinstance(given, str) else given:
+                is_name = isinstance(path, list) and len(path) == 1
+                if is_name and name in properties and path[0] not in properties:
+                    aliases[path[0]] = name
+                    own = properties[name].items()
+                    properties[path[0]] = {key: each for key, each in own if key != "default"}
+        return with_facts(described, aliases=aliases)
+
+    def enum_schema(self, schema: Any) -> Schema:
+        if issubclass(schema["cls"], Flag):
+            return flag_schema(schema["cls"])
+        return with_facts(super().enum_schema(schema), names=list(schema["cls"].__members__))
+
+    def tagged_union_schema(self, schema: Any) -> Schema:
+        """The tag is required even if it has a default. A function may choose among equals."""
+        described = super().tagged_union_schema(schema)
+        described["anyOf"] = described.pop("oneOf")
+        if "discriminator" in described:
+            described["required"] = [described["discriminator"]["propertyName"]]
+        return described
+
+    def get_default_value(self, schema: Any) -> Any:
+        if (factory := schema.get("default_factory")) in EMPTY_FACTORIES:
+            return factory()
+        return {} if is_model_class(factory) else super().get_default_value(schema)
+
+    def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002
+        return False
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:  # noqa: ARG002
+        return {}
+
+
+class SentByMsgspec(PydanticSchemas):
+    """For a type that Pydantic only decodes, such as a union of a model and a `timedelta`."""
+
+    _is_sent_by_msgspec = True
+
+
+def _core_type(described: Schema) -> str:
+    return str(described.get(KEYWORD, {}).get("core", {}).get("type", "str"))
+
+
+def _is_application_code(function: Any) -> bool:
+    module = getattr(getattr(function, "func", function), "__module__", None) or ""
+    return function is not None and module.partition(".")[0] not in ("pydantic", "operator")
