@@ -31,14 +31,13 @@ _TIMER_SLACK_S = 0.02
 class SyncConnection:
     """Has the methods of an event loop's `Connection`, but `wait` blocks and never suspends."""
 
-    _response: Response
-
     def __init__(self, sock: socket.socket, address: str, now_ms: Callable[[], int]) -> None:
         self.sock = sock
         self.address = address
         self.idle_since_s = self._expires_s = 0.0
         self._now_ms = now_ms
         self._unsent = b""
+        self._response = Response()  # an interruption may come before the first request
         self._is_refused = self._streaming = False
 
     def request(self, data: bytes, *, streaming: bool = False) -> Response:

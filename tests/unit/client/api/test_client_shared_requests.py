@@ -31,6 +31,7 @@ from timeball.client.messages import JobCreated
 from timeball.client.testing import VirtualCluster
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply
+from timeball.client.transport.sync_pool import SyncConnection
 from timeball.cluster.state.schema.operations import CreateJobs
 
 ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
@@ -508,3 +509,16 @@ async def test_a_shared_request_says_that_its_virtual_cluster_has_shut_down():
         client = cluster.client(gather_creates_ms=1)
     with pytest.raises(RuntimeError, match=r"shut down|closed"):
         await client.create()
+
+
+def test_an_interruption_right_after_connecting_is_raised_as_it_is(monkeypatch):
+    def interrupt(*_):
+        raise SoftTimeout
+
+    monkeypatch.setattr(SyncConnection, "request", interrupt)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        SyncClient(f"http://127.0.0.1:{server.getsockname()[1]}") as client,
+        pytest.raises(SoftTimeout),
+    ):
+        client.create()
