@@ -9,6 +9,7 @@ import configparser
 import os
 import shlex
 from collections.abc import Mapping
+from pathlib import Path
 
 _Sections = dict[tuple[str, ...], dict[str, str]]
 
@@ -46,10 +47,20 @@ def _read(path: str) -> _Sections:
     parser = configparser.RawConfigParser(strict=False)
     try:
         # `Path.expanduser` raises for a user without a home directory, as in some containers.
-        parser.read(os.path.expanduser(os.path.expandvars(path)), "utf-8-sig")
-        return {tuple(shlex.split(title)): _flatten(parser[title]) for title in parser.sections()}
-    except (configparser.Error, ValueError):  # the message could quote a secret key
+        file = Path(os.path.expanduser(os.path.expandvars(path)))
+        parser.read_string(file.read_text("utf-8-sig", errors="replace"))
+    except OSError:
+        return {}
+    except configparser.Error:  # the message could quote a secret key
         raise ValueError(f"{path} must be a valid AWS configuration file in UTF-8") from None
+    return {_words(title): _flatten(parser[title]) for title in parser.sections()}
+
+
+def _words(title: str) -> tuple[str, ...]:
+    try:
+        return tuple(shlex.split(title))
+    except ValueError:  # an apostrophe
+        return tuple(title.split())
 
 
 def _flatten(section: Mapping[str, str]) -> dict[str, str]:

@@ -1,10 +1,11 @@
 """Turns the options in a bucket's URL, and the provider's variables, into obstore's arguments.
 
-A setting either takes effect or raises a ValueError that names it.
+A setting either takes effect or is named in a ValueError or, if it is harmless, a warning.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from datetime import timedelta
@@ -12,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from timeball.client.store.aws_profile import read_profile
+
+log = logging.getLogger("timeball.client")
 
 _CLIENT_OPTIONS = frozenset({
     "allow_http", "allow_invalid_certificates", "connect_timeout", "default_content_type",
@@ -31,10 +34,9 @@ _AWS_CREDENTIALS = (
 )
 _AWS_FILES = ("profile", "default_profile", "shared_credentials_file", "config_file")
 """The settings that select a profile. Its credentials need boto3."""
-_AWS_VARIANTS = (
-    *("use_fips_endpoint", "use_dualstack_endpoint"),
-    *("s3.use_dualstack_endpoint", "s3.use_accelerate_endpoint", "s3.endpoint_url"),
-)
+_AWS_ROUTES = ("use_dualstack_endpoint", "s3.use_dualstack_endpoint", "s3.use_accelerate_endpoint")
+"""Other routes to the same bucket. A profile, which other tools share, may have them."""
+_AWS_VARIANTS = ("use_fips_endpoint", "s3.endpoint_url", *_AWS_ROUTES)
 """Settings that select an endpoint which obstore does not derive."""
 _OTHER_PARTITIONS = ("cn-", "eusc-", "us-iso", "eu-iso")
 """Regions that are not under amazonaws.com, where obstore would look for them."""
@@ -135,7 +137,10 @@ class BucketOptions:
         remedy = f"add endpoint=... to {self._url}"
         for name in _AWS_VARIANTS:
             if settings.get(name, "false").lower() != "false":
-                raise ValueError(f"{_aws_name(name, given)} is not supported: {remedy}")
+                problem = f"{_aws_name(name, given)} is not supported: {remedy}"
+                if name in given or name not in _AWS_ROUTES:
+                    raise ValueError(problem)
+                log.warning("using the standard S3 endpoint, because %s", problem)
         region = given.get("region") or given.get("default_region", "")
         if region.startswith(_OTHER_PARTITIONS):
             raise ValueError(f"the region {region} is not under amazonaws.com: {remedy}")

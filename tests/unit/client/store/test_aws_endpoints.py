@@ -29,7 +29,7 @@ def open_bucket(monkeypatch, tmp_path):
     (tmp_path / ".aws").mkdir()
 
     def open_bucket(config, variables, file="config", **options):
-        (tmp_path / ".aws" / file).write_text(config)
+        (tmp_path / ".aws" / file).write_text(config, "cp1252")
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         return BucketOptions("s3://values", options).open()
@@ -74,6 +74,8 @@ def test_bucket_has_the_same_endpoint_as_in_boto3(open_bucket, config, variables
         ("[default]\nuse_fips_endpoint = true", {"AWS_USE_FIPS_ENDPOINT": "false"}, {}, AMAZON),
         ("[profile work]\nregion = eu-west-1", WORK, {}, AMAZON.replace("us-east", "eu-west")),
         ("", WORK, {}, AMAZON),
+        (f"[profile ann's]\n{OTHER}", {}, {}, AMAZON),
+        ("# José\n[default]", {}, {}, AMAZON),
     ],
 )
 def test_endpoint_is_chosen_without_boto3(
@@ -93,9 +95,6 @@ def test_web_identity_uses_the_sts_endpoint_of_the_profile(open_bucket):
     [
         ("[default]\nservices = missing", {}, "services missing"),
         ("[default]\nuse_fips_endpoint = true", {}, "use_fips_endpoint"),
-        ("[default]\nuse_dualstack_endpoint = True", {}, "use_dualstack_endpoint"),
-        ("[default]\ns3 =\n  use_dualstack_endpoint = true", {}, "use_dualstack_endpoint"),
-        ("[default]\ns3 =\n  use_accelerate_endpoint = true", {}, "use_accelerate_endpoint"),
         (f"[default]\ns3 =\n  {OTHER}", {}, "s3.endpoint_url"),
         (f"[default]\nservices = own\n[services own]\ns3 =\n{OTHER}", {}, "indent"),
         (f"[default]\n{OTHER}ca_bundle = /missing.pem", {}, "ca_bundle"),
@@ -104,6 +103,7 @@ def test_web_identity_uses_the_sts_endpoint_of_the_profile(open_bucket):
         ("", IGNORE | {"AWS_ENDPOINT_URL": WRONG}, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"),
         ("", {"AWS_ENDPOINT_URL_S3": ""}, "AWS_ENDPOINT_URL_S3"),
         ("", {"AWS_ENDPOINT": RIGHT, "AWS_ENDPOINT_URL": WRONG}, "AWS_ENDPOINT and"),
+        ("", {"AWS_USE_DUALSTACK_ENDPOINT": "true"}, "AWS_USE_DUALSTACK_ENDPOINT"),
         ("", {"AWS_REGION": "cn-north-1"}, "cn-north-1"),
     ],
 )
@@ -111,3 +111,12 @@ def test_endpoint_setting_that_cannot_be_followed_is_named(open_bucket, config, 
     with pytest.raises(ValueError, match=named) as raised:
         open_bucket(config, variables | SIGNED)
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["use_dualstack_endpoint", "s3 =\n use_dualstack_endpoint", "s3 =\n use_accelerate_endpoint"],
+)
+def test_profile_with_another_route_to_the_same_bucket_gets_a_warning(open_bucket, caplog, setting):
+    assert endpoint_of(open_bucket(f"[default]\n{setting} = True", SIGNED)) == AMAZON
+    assert setting.split()[-1] in caplog.text
