@@ -56,7 +56,8 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     if path is None:
         raise click.UsageError("give the configuration file as FILE, --config or TIMEBALL_CONFIG")
     settings = load_settings(path)
-    keys_error = _signing_keys_error(settings)
+    keys = SigningKeys(settings) if settings.auth and settings.auth.sso else None
+    keys_error = keys.error if keys else None
     if node is not None:
         _check_node(settings, node)
         if keys_error is not None:
@@ -67,6 +68,8 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     warnings = [*settings.warnings, *(_certificate_problems(settings) if node is None else ())]
     if keys_error is not None:  # this may not be a node's machine
         warnings.append(f"{keys_error.field}: {keys_error.detail}")
+    if keys and keys.skipped:
+        warnings.append(f"auth.sso.keys_file: {keys.skipped}")
     for warning in warnings:
         click.echo(f"Warning: {path}: {warning}", err=True)
     if strict and warnings:
@@ -85,12 +88,6 @@ def _check_node(settings: Settings, name: str) -> None:
     if not os.access(existing, os.W_OK | os.X_OK):
         detail = f"this user cannot write to {existing}; change its owner, or the path"
         raise ConfigError(settings.path, "process.data_dir", detail)
-
-
-def _signing_keys_error(settings: Settings) -> ConfigError | None:
-    if settings.auth is None or settings.auth.sso is None:
-        return None
-    return SigningKeys(settings).error
 
 
 def _certificate_problems(settings: Settings) -> Iterator[str]:

@@ -37,6 +37,7 @@ _OVERAGE = (
     "The sign-on token lists no groups, because there are too many (Entra's group overage, above"
     " 200): have the issuer send only the groups assigned to this application, or use app roles"
 )
+_UNVERIFIED = "has an email address that is not verified ({}): verify it with the issuer"
 _MISMATCH = "sign in through this cluster's proxy, or correct auth.sso.{}"
 
 
@@ -50,7 +51,8 @@ class _Session(NamedTuple):
 
     name: str
     grants: tuple[Grant, ...]
-    has_overage: bool
+    hint: str
+    """Why the person may lack a grant that they expect."""
     validity: _Validity
     verified_with: tuple[SigningKey, ...]
 
@@ -82,8 +84,8 @@ class SignOn:
         try:
             return Person(session.name, session.grants, permission, revalidate)
         except PermissionDenied as error:
-            if session.has_overage:
-                raise PermissionDenied(f"{error.detail}. {_OVERAGE}") from None
+            if session.hint:
+                raise PermissionDenied(f"{error.detail}. {session.hint}") from None
             raise
 
     def _revalidate(self, token: str) -> None:
@@ -120,15 +122,22 @@ class SignOn:
         name = _claim(claims, sso.name_claim)
         if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
             raise _refused(f"has no name in its claim {sso.name_claim!r}: set auth.sso.name_claim")
-        _check_email(claims, sso.name_claim)
+        names = ["*", _lower_ascii(name)]
+        hint = _OVERAGE if _has_overage(claims, sso.groups_claim) else ""
+        if claim := _unverified_claim(claims, sso.name_claim):
+            if sso.name_claim.lower().endswith(("mail", "emailaddress")):
+                raise _refused(_UNVERIFIED.format(claim))
+            if name.lower() == str(claims.get("email")).lower():
+                # A directory's users are often unverified, so their groups still count.
+                names, hint = ["*"], f"The sign-on token {_UNVERIFIED.format(claim)}"
         groups = _as_list(_claim(claims, sso.groups_claim))
         grants = tuple(
             grant
             for grant in sso.grants
             if any(group in groups for group in grant.groups)
-            or any(person.lower() in ("*", _lower_ascii(name)) for person in grant.people)
+            or any(person.lower() in names for person in grant.people)
         )
-        return _Session(name, grants, _has_overage(claims, sso.groups_claim), validity, keys)
+        return _Session(name, grants, hint, validity, keys)
 
     def _decode(self, token: str, keys: tuple[SigningKey, ...]) -> dict[str, Any]:
         """The key decides the algorithm, not the token. The caller checks the times."""
@@ -167,16 +176,13 @@ def _check_client(claims: dict[str, Any], sso: SingleSignOn) -> None:
                 )
 
 
-def _check_email(claims: dict[str, Any], name_claim: str) -> None:
-    """Refuse a name that is an email address which the issuer marks as not verified."""
-    if not name_claim.lower().endswith(("mail", "emailaddress")):
-        return
+def _unverified_claim(claims: dict[str, Any], name_claim: str) -> str | None:
+    """Return the claim in which the issuer marks the email address as not verified, if any."""
     for claim in (*_VERIFIED_CLAIMS, f"{name_claim}_verified"):
         verified = _claim(claims, claim)
         if verified is not None and str(verified).lower() not in ("true", "1"):
-            raise _refused(
-                f"has an email address that is not verified ({claim}): verify it with the issuer"
-            )
+            return claim
+    return None
 
 
 def _has_overage(claims: dict[str, Any], groups_claim: str) -> bool:

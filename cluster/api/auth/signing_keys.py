@@ -67,6 +67,8 @@ class SigningKeys:
         """Replaced by another object when the file changes."""
         self.error: ConfigError | None = None
         """Why the latest reload failed."""
+        self.skipped = ""
+        """Which keys of the file are weak or malformed."""
         self.reload()
 
     def reload(self) -> None:
@@ -74,7 +76,7 @@ class SigningKeys:
         try:
             content = self._path.read_bytes()
             if content != self._content:
-                self.current, self._content = _parse(content), content
+                (self.current, self.skipped), self._content = _parse(content), content
         except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
             self.error = ConfigError(
                 self._config_path, "auth.sso.keys_file", _explain(self._path, error)
@@ -83,10 +85,12 @@ class SigningKeys:
             self.error = None
 
     def problems(self) -> Iterator[Found]:
-        """Report a file that could not be loaded."""
+        """Report a file or a key that could not be loaded."""
         if error := self.error:
             effect = "it keeps its previous keys" if self.current else "nobody can sign in"
             yield "signing_keys", "warning", f"{effect}: {error.detail}"
+        elif self.skipped:
+            yield "signing_keys", "warning", f"it uses only some of {self._path}: {self.skipped}"
 
     def start(self) -> None:
         """Start watching the file."""
@@ -108,36 +112,43 @@ class SigningKeys:
             await asyncio.to_thread(self.reload)
 
 
-def _parse(content: bytes) -> tuple[SigningKey, ...]:
+def _parse(content: bytes) -> tuple[tuple[SigningKey, ...], str]:
+    """Return the usable keys, and what is wrong with others.
+
+    A bad key does not invalidate the file, because that would keep withdrawn keys in use.
+    """
     # Unlike msgspec, `json` accepts UTF-16 and a byte order mark, which PowerShell writes.
     entries = msgspec.convert(json.loads(content), _KeySet).keys
     if any("d" in entry or "k" in entry for entry in entries):
         raise ValueError("it holds a private or shared key")
-    keys = tuple(filter(None, map(_signing_key, entries)))
+    keys, skipped = [], []
+    for number, entry in enumerate(entries, 1):
+        try:
+            if key := _signing_key(entry):
+                keys.append(key)
+        except ValueError as error:
+            skipped.append(f"key {entry.get('kid', number)!r} {error}")
     if not keys:
         raise ValueError(
             f"it holds no RSA, EC or EdDSA key for signatures; RSA needs {MIN_RSA_BITS} bits"
         )
-    return keys
+    return tuple(keys), "; ".join(skipped)
 
 
 def _signing_key(entry: dict[str, Any]) -> SigningKey | None:
-    """Return None for a key that is weak, malformed or for another purpose.
-
-    Such a key does not invalidate the file, because that would keep withdrawn keys in use.
-    """
+    """Return None for a key of another type or purpose. Raises ValueError for a bad one."""
     try:
-        is_rsa = entry["kty"] == "RSA"
-        possible = _ALGORITHMS["RSA" if is_rsa else entry["crv"]]
-        key = jwt.PyJWK(entry, possible[0])
+        kind = entry["crv"] if entry["kty"] in ("EC", "OKP") else entry["kty"]
+        possible = _ALGORITHMS.get(kind, ())
+        algorithms = [name for name in possible if name == (entry.get("alg") or name)]
         verifies = "verify" in (entry.get("key_ops") or ["verify"])
+        if not (algorithms and verifies and entry.get("use") in (None, "sig")):
+            return None
+        key = jwt.PyJWK(entry, possible[0])
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):
-        return None
-    algorithms = [name for name in possible if name == (entry.get("alg") or name)]
-    if not (algorithms and verifies and key.public_key_use in (None, "sig")):
-        return None
-    if is_rsa and key.key.key_size < MIN_RSA_BITS:
-        return None
+        raise ValueError("is malformed") from None
+    if kind == "RSA" and key.key.key_size < MIN_RSA_BITS:
+        raise ValueError(f"has fewer than {MIN_RSA_BITS} bits")
     return SigningKey(key.key_id, key.key, algorithms)
 
 

@@ -84,10 +84,18 @@ RULES = (
     Mutant(
         "sign-on-email-unverified",
         "An address that Entra has not verified names nobody.",
-        f"{MODULE}::_check_email",
+        f"{MODULE}::_unverified_claim",
         "*_VERIFIED_CLAIMS",
         '"email_verified"',
         ["test_documented_tokens_get_the_right_access"],
+    ),
+    Mutant(
+        "sign-on-user-name-unverified",
+        "A user name that is an unverified address gets no grant by name.",
+        f"{SIGN_ON}._verify",
+        'names, hint = ["*"]',
+        "names, hint = names",
+        ["test_unverified_address_as_a_user_name_gets_no_grant_by_name"],
     ),
     Mutant(
         "sign-on-weak-key",

@@ -84,6 +84,13 @@ PROVIDERS = {
          ({"typ": "Bearer", "aud": "account"}, OTHER_AUDIENCE),
          ({"email_verified": False}, UNVERIFIED)],
     ),
+    "Keycloak with addresses as user names": (
+        {"name_claim": "preferred_username"},
+        {"iss": "https://id.example.com/realms/staff", "aud": "timeball",
+         "preferred_username": ANN, "email": ANN.title(), "email_verified": False},
+        [({}, (403, "not verified")), ({"groups": ["platform"]}, ADMIN),
+         ({"email_verified": True}, READER), ({"email": "ann@example.org"}, READER)],
+    ),
     "Entra v1": (
         {"audience": APP, "name_claim": "upn"},
         {**ENTRA_V1, "aud": APP, "tid": TENANT, "groups": [GROUP]},
@@ -222,3 +229,22 @@ async def test_short_rsa_key_verifies_nothing(tmp_path):
 async def test_key_file_that_was_saved_on_windows_is_read(tmp_path, encoding):
     nodes = await start(tmp_path, [jwk("P-256")], encoding)
     assert (await ask_as_admin(nodes, "P-256", "ES256")).status == 200
+
+
+@virtual
+async def test_unverified_address_as_a_user_name_gets_no_grant_by_name(tmp_path):
+    nodes = await start(tmp_path, [jwk("P-256")], name_claim="sub")
+    claims = {"iss": "https://id.example.com", "aud": "timeball", "sub": ANN, "email": ANN}
+    token = signed(claims | {"email_verified": False}, "P-256", "ES256")
+    assert (await nodes.ask(token, "GET", "/v1/jobs")).status == 403
+
+
+@virtual
+async def test_damaged_and_weak_keys_are_reported_beside_a_good_one(tmp_path):
+    others = [jwk("RSA-1024", use="enc"), {"kty": "AKP"}, {"kty": "OKP", "crv": "X25519"}]
+    bad = [jwk("P-384", kid="cut", x="AAAA"), jwk("RSA-1024", kid="weak")]
+    nodes = await start(tmp_path, [jwk("P-256"), *others, *bad])
+    assert (await ask_as_admin(nodes, "P-256", "ES256")).status == 200
+    ((_, _, text),) = nodes.nodes["a"].signing_keys.problems()
+    assert "key 'cut' is malformed; key 'weak' has fewer than 2048 bits" in text
+    assert text.count("key '") == 2
