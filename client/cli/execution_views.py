@@ -61,8 +61,9 @@ async def payload_of(
     if job.version > 1:  # the execution may have run with an earlier payload
         with suppress(TimeballError):
             page = await client.search_page(text=execution.execution_id, job=job.job_id)
+            listed = await client.job(job.job_id, show_sensitive=False, **read_options)
             for found in page.executions:
-                is_other = masked_payload(found.payload) != masked_payload(job.payload)
+                is_other = masked_payload(found.payload) != masked_payload(listed.payload)
                 if found.execution_id == execution.execution_id and is_other:
                     return found.payload
     return job.payload

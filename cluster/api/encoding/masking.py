@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.definitions.sensitive import Masker, names_in, scalars_in
+from timeball.client.definitions.sensitive import MASK, Masker, names_in, scalars_in
 from timeball.client.messages import OWNER_TAG
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.http.messages import Format
@@ -55,6 +55,15 @@ def without_repeats(view: V, packed: bytes, form: Format) -> V:
 def masked_texts(call: Any, texts: Sequence[str]) -> list[str]:
     """Mask the sensitive arguments of a decoded payload in some short texts."""
     return list(map(_masker(call, repr(texts)).mask, texts))
+
+
+def unmasked_tags(given: Sequence[str], stored: Sequence[str], packed: bytes) -> tuple[str, ...]:
+    """Replace each tag that was copied from a job's masked view with those that it stands for."""
+    if not any(MASK in tag for tag in given):
+        return tuple(given)
+    shown = masked_texts(outline_of(packed), stored)
+    kept = [real for real, masked in zip(stored, shown, strict=True) if masked in given]
+    return (*kept, *(tag for tag in given if tag not in shown))
 
 
 def _masker(call: Any, shown: str) -> Masker:

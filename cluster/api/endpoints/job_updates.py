@@ -28,6 +28,7 @@ from timeball.cluster.api.calls.spec import (
     Reply,
 )
 from timeball.cluster.api.encoding.handler_results import HandlerResult
+from timeball.cluster.api.encoding.masking import unmasked_tags
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.errors.rejections import (
@@ -60,7 +61,7 @@ from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
 from timeball.cluster.api.parsing.tasks import called_task, task_after_update
 from timeball.cluster.api.views.durable import cleanup_deadline
-from timeball.cluster.api.views.jobs import render_next_fires
+from timeball.cluster.api.views.jobs import marked_call, render_next_fires
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.api.writes.scheduled_workflows import check_update, parse_put, parse_steps
 from timeball.cluster.archive.interface import ArchiveUnavailable
@@ -228,6 +229,11 @@ def _parse_change(
             given["delay_ms"] = plan.delay_ms
     if body.deadline_ms is not msgspec.UNSET:
         services.require_level(feature_levels.DEADLINES, "a deadline")
+    if body.tags is not msgspec.UNSET:
+        tags = unmasked_tags(body.tags, job.options.tags, marked_call(call, job))
+        if len(set(tags)) > messages.MAX_TAGS:
+            raise InvalidRequest.at("tags", f"a job has at most {messages.MAX_TAGS} tags")
+        body = msgspec.structs.replace(body, tags=tags)
     given.update(parse_changed_options(body, job, plan))
     return operations.Change(**given), warnings  # type: ignore[arg-type]
 

@@ -267,3 +267,19 @@ async def test_large_argument_is_shown_in_part_and_kept_by_a_rerun(tab, shared_c
     await tab.shows("Submitted a new job.")
     copy, _ = await jobs_in(client, "ui-large")
     assert copy.payload["args"] == {**args, "order": 2}
+
+
+async def test_masked_key_of_an_earlier_job_is_not_submitted(tab, client, shared_cluster):
+    payload = {"task": "ui.keyed", "args": {"token": "old-token"}, "sensitive": ["token"]}
+    await client.create(queue="ui-keyed", payload=payload, concurrency_key="of:old-token")
+    await shared_cluster.caught_up()
+    await tab.go("schedules")
+    await tab.click("New schedule")
+    dialog = tab.page.get_by_role("dialog")
+    await dialog.get_by_label("Name", exact=True).fill("ui.keyed")
+    await dialog.get_by_label("Task", exact=True).fill("ui.keyed")
+    await expect(dialog.get_by_label("Queue", exact=True)).to_have_value("ui-keyed")
+    await dialog.get_by_label("Expression").fill("30 2 1 1 *")
+    await expect(dialog).to_contain_text("At 02:30")
+    await tab.click("Create schedule")
+    await expect(dialog).to_contain_text("Enter concurrency_key under Options")

@@ -18,6 +18,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.cli.execution_views import payload_of
 from timeball.client.definitions.sensitive import Masker, masked_payload
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.search import arguments as server
@@ -208,3 +209,21 @@ def test_values_are_found_as_programs_write_them(value, text, masked):
 def test_client_and_server_mask_alike(payload):
     by_server = server.masked_payload(msgspec.msgpack.encode(payload))
     assert masked_payload(payload) == msgspec.msgpack.decode(by_server)
+
+
+async def test_update_with_the_tags_from_a_list_keeps_their_values(client):
+    tags = ("of:ann@example.com", "of:bob@example.com", "card:****4242")
+    args = {"to": ["ann@example.com", "bob@example.com"]}
+    await client.create(payload={"task": "mail", "args": args, "sensitive": ["to"]}, tags=tags)
+    (listed,) = [job async for job in client.jobs()]
+    await client.update_job(listed.job_id, tags=[*listed.tags, "seen"])
+    assert set((await client.job(listed.job_id)).tags) == {*tags, "seen"}
+
+
+async def test_show_sensitive_works_for_an_updated_job_whose_header_is_masked(client):
+    job = await charge.with_options(headers={"card": CARD}).submit(client, 7, CARD)
+    await client.update_job(job.job_id, priority=9)
+    async with Worker(client, tasks=[charge]):
+        await job.result()
+    payload = await payload_of(client, await client.execution(job.execution_id), True)
+    assert payload["args"]["card"] == CARD

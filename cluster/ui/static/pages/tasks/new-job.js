@@ -13,7 +13,7 @@ import { now } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
 import { newMessageId } from "../executions/messages.js";
 import { OWNER_TAG } from "../schedules/controls.js";
-import { djangoCall, maskedArguments, sensitiveNames } from "./arguments.js";
+import { djangoCall, MASK, maskedArguments, sensitiveNames } from "./arguments.js";
 import { argumentFields, enteredArguments } from "./schema-form.js";
 
 const TYPING_PAUSE_MS = 250;
@@ -97,8 +97,13 @@ export async function jobOf(values) {
   }
   const earlier = await earlierJob(task);
   const sensitive = sensitiveNames(earlier?.payload);
+  const chosen = edited ? parseVerbatim(options) : optionsOf(earlier);
+  const masked = Object.keys(chosen).filter((name) => toJson(chosen[name]).includes(MASK));
+  if (sensitive.length && masked.length) {
+    throw new Error(`Enter ${masked.join(" and ")} under Options: ${MASK} is a masked value.`);
+  }
   return {
-    ...(edited ? parseVerbatim(options) : optionsOf(earlier)),
+    ...chosen,
     queue: queue.trim(),
     payload: {
       task,
