@@ -165,7 +165,7 @@ class Limit:
         if masker is not None:
             if not self.sensitive and _key_shows(key, masker):
                 raise self._would_show("key")
-            if self._cost_argument is None and masker.has_number(cost):
+            if self._cost_shows(cost, arguments or {}, masker):
                 raise self._would_show("cost")
         return LimitUse(self.name, key, _rounded(cost))
 
@@ -183,6 +183,14 @@ class Limit:
         """The argument that is the cost, or has it as a field."""
         cost = self._cost
         return cost.text.partition(".")[0] if isinstance(cost, _FromCall) and cost.is_path else None
+
+    def _cost_shows(self, cost: float, arguments: Mapping[str, Any], masker: Masker) -> bool:
+        if isinstance(source := self._cost, _FromCall):
+            if source.names and masker.names.isdisjoint(source.names):
+                return False
+            if masker.is_returned_by(source.value, arguments, cost):
+                return True
+        return masker.has_number(cost)
 
     def _would_show(self, part: str) -> TypeError:
         return TypeError(
@@ -304,6 +312,12 @@ def as_limits(given: object) -> tuple[Limit | LimitUse, ...]:
     if len(limits) > MAX_JOB_LIMITS:
         raise ValueError(f"a job can have at most {MAX_JOB_LIMITS} limits, got {len(limits)}")
     return limits
+
+
+def fixed_costs(limits: object) -> set[float]:
+    """Return the costs in the option `limits` that are the same for every call."""
+    costs = [each._cost if isinstance(each, Limit) else each.cost for each in as_limits(limits)]
+    return {cost for cost in costs if not isinstance(cost, _FromCall)}
 
 
 def resolve_limits(

@@ -9,10 +9,11 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from itertools import takewhile
+from numbers import Number
 from operator import eq
 from typing import Any
 from urllib.parse import quote, quote_plus
@@ -36,6 +37,8 @@ _MAX_SHARED_INT = 256
 """Python has only one object for each integer up to this one."""
 _ODDS = 10_000
 """A match of two numbers counts as a coincidence unless it is rarer than one in this many."""
+_SHIFT = 7
+"""Added to numbers to see whether a result follows them. It is not a usual step for rounding."""
 
 
 def names_in(payload: Any) -> frozenset[str]:
@@ -67,9 +70,15 @@ def as_key_part(text: str) -> str:
 
 
 class Masker:
-    """Replaces the values of the arguments `names`, as they are commonly written, in text."""
+    """Replaces the values of the arguments `names`, as they are commonly written, in text.
 
-    def __init__(self, names: Collection[str], *arguments: object) -> None:
+    The `public` numbers are known not to come from the arguments.
+    """
+
+    def __init__(
+        self, names: Collection[str], *arguments: object, public: Collection[float] = ()
+    ) -> None:
+        self._public = public
         self.names = frozenset(names)
         values = [
             value
@@ -128,16 +137,36 @@ class Masker:
 
         It must be the same object, or have too many significant digits for a coincidence.
         """
-        if number <= _MAX_SHARED_INT and isinstance(number, int):
+        if number in self._public or (number <= _MAX_SHARED_INT and isinstance(number, int)):
             return False
         if any(number is value for value in self._values):
             return True
-        distances = {}
+        digits = len(str(math.ceil(number)).rstrip("0"))
+        return 10**digits > _ODDS * len(self._numbers) and self._is_near(number)
+
+    def is_returned_by(
+        self,
+        compute: Callable[[Mapping[str, Any]], Any],
+        arguments: Mapping[str, Any],
+        result: float,
+    ) -> bool:
+        """Return whether a function's result is one of the values, and changes along with it."""
+        if self._is_near(result):
+            with suppress(Exception):  # the user's own function
+                changed = {k: _shifted(v) if k in self.names else v for k, v in arguments.items()}
+                return bool(abs(compute(changed) - result - _SHIFT) <= 1)
+        return False
+
+    def _is_near(self, number: float) -> bool:
+        return any(abs(each - number) < 1 for each in self._numbers)
+
+    @cached_property
+    def _numbers(self) -> set[float]:
+        numbers = set()
         for value in self._values:
             with suppress(ValueError, OverflowError):
-                distances[float(value)] = abs(float(value) - number)
-        digits = len(str(math.ceil(number)).rstrip("0"))
-        return 10**digits > _ODDS * len(distances) and any(x < 1 for x in distances.values())
+                numbers.add(float(value))
+        return numbers
 
     def mask_data(self, value: Any, depth: int = 20) -> Any:
         """Mask the strings in a value. Another object that shows a secret becomes masked text."""
@@ -152,6 +181,33 @@ class Masker:
                 if (masked := self.mask(text := render(value))) != text:
                     return masked
         return value
+
+
+def whole_strings(names: Collection[str], arguments: Mapping[str, Any]) -> Masker:
+    """Return a masker of only the arguments that are strings too long to match by chance."""
+    long = {k: v for k, v in arguments.items() if isinstance(v, str) and len(v) >= _LONG_CHARS}
+    return Masker(names, long)
+
+
+class _ShiftedFields:
+    def __init__(self, original: object) -> None:
+        self.__original = original
+
+    def __getattr__(self, name: str) -> Any:
+        return _shifted(getattr(self.__original, name))
+
+
+def _shifted(value: Any) -> Any:
+    """Return a stand-in for a value, with `_SHIFT` added to each number in it."""
+    if value is None or isinstance(value, bool | bytes) or callable(value):
+        return value
+    if isinstance(value, str):
+        return re.sub(r"\A\d+", lambda digits: str(int(digits[0]) + _SHIFT), value)
+    if isinstance(value, Mapping):
+        return {key: _shifted(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_shifted, value))
+    return value + _SHIFT if issubclass(type(value), Number) else _ShiftedFields(value)
 
 
 def _has(text: str, secret: str) -> bool:

@@ -25,7 +25,8 @@ from timeball.client.definitions.headers import (
     is_passed_on,
     is_reserved,
 )
-from timeball.client.definitions.sensitive import Masker
+from timeball.client.definitions.named_limits import resolve_limits
+from timeball.client.definitions.sensitive import Masker, whole_strings
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.runtime.running import EXECUTION
@@ -135,6 +136,8 @@ class _Batch:
         self._reserved = {k: v for k, v in self._context.items() if k not in self._inherited}
         if running is not None and (masker := running.masker()) is not None:
             calls = [_with_inherited_marks(call, masker) for call in calls]
+            if running.task_call is not None:
+                _check_limits(calls, *running.task_call)
         self._calls = [(call, self._outgoing(call)) for call in calls]
 
     def hooks(self) -> Iterator[tuple[Hook, OutgoingJob]]:
@@ -170,6 +173,19 @@ def _with_inherited_marks(call: OutgoingCall, masker: Masker) -> OutgoingCall:
     names = {name for name, value in payload.args.items() if masker.is_repeated_in(value)}
     marked = replace(payload, sensitive=tuple(sorted(names.union(payload.sensitive))))
     return call._replace(job=replace(call.job, payload=marked))
+
+
+def _check_limits(
+    calls: Iterable[OutgoingCall], parameters: Any, arguments: Mapping[str, Any]
+) -> None:
+    """Raise TypeError if a limit would show a sensitive argument of the running task.
+
+    A field of one may be harmless, such as the tenant in a login, so the node only warns of that.
+    """
+    masker = whole_strings(parameters.sensitive, arguments)
+    for call in calls:
+        if call.task is not None:
+            resolve_limits(call.job.limits, masker=masker)
 
 
 def _of_application(headers: Mapping[str, str]) -> dict[str, str]:

@@ -73,6 +73,8 @@ class Parameters:
                 fields.append(field + (() if each.default is each.empty else (UNSET,)))
         named = self.signature.parameters.values()
         self.defaults = {x.name: x.default for x in named if x.default is not x.empty}
+        self.fixed_costs: set[float] = set()
+        """Those of the limits in the task's decorator, which no argument can have given."""
         self.sensitive = sensitive_names(sensitive, f"task {task!r}")
         for name in self.sensitive:
             if not takes_argument(self.signature, name):

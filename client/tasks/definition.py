@@ -14,6 +14,7 @@ from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.definitions.celery_names import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.headers import checked_headers
+from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.handlers.context import ExecutionContext, mark_sensitive
@@ -153,6 +154,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self.fit = Fit(self.name, self._parameters.signature, wait_for_worker)
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
+        self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")

@@ -87,7 +87,8 @@ def limits_of_call(
                 "and so not known yet; use with_options(limits=...), or run.acquire in the task"
             )
     names = parameters.sensitive
-    return resolve_limits(limits, arguments, Masker(names, arguments) if names else None)
+    masker = Masker(names, arguments, public=parameters.fixed_costs) if names else None
+    return resolve_limits(limits, arguments, masker)
 
 
 def with_call_limits(

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from timeball.client.api.facts import LOGGED
 from timeball.client.definitions.named_limits import AnyLimit, Limit, as_limits, resolve_limits
 from timeball.client.durable.record.calls import DurableCall, Fields
+from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import CANCELLED
@@ -48,7 +49,10 @@ def uses_of(
     if context.task_call is None:
         return resolve_limits(limits, more or None, context.masker())
     parameters, arguments = context.task_call
-    return limits_of_call(limits, parameters, {**arguments, **more})
+    uses = limits_of_call(limits, parameters, {**arguments, **more})
+    for use in uses:  # the job may have sensitive arguments that its task does not declare
+        warn_if_sensitive(context, "key", use.name, use.key)
+    return uses
 
 
 class AcquireCall(DurableCall):

@@ -41,6 +41,7 @@ _SENSITIVE_MESSAGES = {
     "value": ("the value of checkpoint {!r}", "leave it out of what the function returns"),
     "call": ("the child of call {!r}", "create it with task.step, which masks that argument"),
     "name": ("the name {!r}", "name the call after something else"),
+    "key": ("the key of limit {!r}", "declare the limit with sensitive=True"),
     "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
 }
 
@@ -106,11 +107,11 @@ def decode_value(kind: ValueType, stored: Any) -> Any:
 
 def warn_if_sensitive(
     context: ExecutionContext,
-    kind: Literal["value", "call", "name", "restart"],
+    kind: Literal["value", "call", "name", "key", "restart"],
     name: str,
     stored: Any,
 ) -> None:
-    """Warn if a name, an encoded value or the job of a "call" repeats a sensitive argument.
+    """Warn if a name, a key, a value or the job of a "call" repeats a sensitive argument.
 
     A replay needs the value itself, so it cannot be masked as an error message is.
     """

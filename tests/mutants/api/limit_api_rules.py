@@ -108,8 +108,16 @@ RULES = (
         "limit-cost-shows-secret",
         "A sensitive argument is not sent as a cost.",
         "client/definitions/named_limits.py::Limit.use",
-        "masker.has_number(cost)",
+        "self._cost_shows(cost, arguments or {}, masker)",
         "False",
         ["test_function_cannot_return_a_sensitive_argument_as_the_cost"],
+    ),
+    Mutant(
+        "limit-key-shows-parents-secret",
+        "A task's sensitive argument is not sent as the key of its child's limit.",
+        "client/hooks/enqueue.py::_check_limits",
+        "masker=masker",
+        "masker=None",
+        ["test_child_cannot_have_its_parents_sensitive_argument_as_a_key"],
     ),
 )

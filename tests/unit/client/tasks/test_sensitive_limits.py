@@ -1,6 +1,7 @@
 """No key or cost of a named limit shows a sensitive argument, however the limit gets it."""
 
 import hashlib
+from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
@@ -28,6 +29,11 @@ each_leak = pytest.mark.parametrize(
         pytest.param("73519", lambda s: api.cost(int(s)), id="converted cost"),
     ],
 )
+
+
+@dataclass
+class Contract:
+    salary: int
 
 
 @task(sensitive=["secret"])
@@ -98,7 +104,15 @@ def test_cost_cannot_name_a_sensitive_argument(limit, path):
 
 @pytest.mark.parametrize(
     ("secret", "cost"),
-    [(80_000, lambda secret: secret), (Decimal("73518.25"), lambda secret: float(secret))],
+    [
+        (80_000, lambda secret: secret),
+        (Decimal("73518.25"), lambda secret: float(secret)),
+        (200, lambda secret: secret),
+        ("80000", lambda secret: int(secret)),
+        (Decimal(80_000), lambda secret: float(secret)),
+        (4_200.5, lambda secret: round(secret)),
+        ({"a": [95]}, lambda **all: all["secret"]["a"][0]),
+    ],
 )
 def test_function_cannot_return_a_sensitive_argument_as_the_cost(secret, cost):
     with pytest.raises(TypeError, match="would show a sensitive argument"):
@@ -121,3 +135,77 @@ def test_function_cannot_return_a_sensitive_argument_as_the_cost(secret, cost):
 def test_limit_that_only_resembles_a_sensitive_argument_is_accepted(secret, limit):
     (use,) = pay.with_options(limits=[limit]).step(secret, 73_519)._job.limits
     assert use == limit.use({"secret": secret, "size": 73_519})
+
+
+@pytest.mark.parametrize(
+    ("secret", "cost", "expected"),
+    [
+        ([1, 2, 3], lambda secret: len(secret), 3),
+        ({"text": "x" * 500, "max": 500}, lambda secret: len(secret["text"]), 500),
+        (80_000, lambda secret: round(secret, -4), 80_000),
+        (2, lambda secret: secret * secret - 2, 2),
+        ([40], lambda secret: sum(secret) // 100 + 40, 40),
+        (73_519, lambda size: size, 73_519),
+    ],
+)
+def test_computed_cost_may_equal_a_sensitive_number_by_chance(secret, cost, expected):
+    (use,) = pay.with_options(limits=[api.cost(cost)]).step(secret, 73_519)._job.limits
+    assert use.cost == expected
+
+
+def test_function_cannot_return_a_field_of_a_sensitive_argument_as_the_cost():
+    @task(sensitive=["contract"], limits=[api.cost(lambda contract: float(contract.salary))])
+    async def hire(contract: Contract) -> None: ...
+
+    with pytest.raises(TypeError, match="would show a sensitive argument"):
+        hire.step(Contract(80_000))
+
+
+def test_cost_in_the_decorator_may_equal_a_sensitive_argument():
+    fixed = task(sensitive=["secret"], limits=[api.cost(1_000)])(pay.function)
+    assert fixed.step(1_000)._job.limits[0].cost == 1_000
+
+
+@pytest.mark.parametrize(
+    ("secret", "limit", "outcome"),
+    [
+        (ESCAPED, api, "would show a sensitive argument"),
+        (ESCAPED, Limit("api", sensitive=True), "sent"),
+        ({"tenant": ESCAPED}, api, "sent"),
+    ],
+    ids=["plain", "hashed", "only a field"],
+)
+@virtual
+async def test_child_cannot_have_its_parents_sensitive_argument_as_a_key(secret, limit, outcome):
+    @task(limits=[limit.per("value")])
+    async def child(value: str) -> None: ...
+
+    @task(sensitive=["secret"])
+    async def parent(secret: Any) -> str:
+        try:
+            await child.aenqueue(ESCAPED)
+        except TypeError as error:
+            return str(error)
+        return "sent"
+
+    client = (await AuthNodes().start()).client()
+    await client.set_limit(api, max_concurrency=5)
+    async with Worker(client, tasks=[parent]):
+        assert outcome in await (await parent.submit(client, secret)).result()
+
+
+@virtual
+async def test_child_is_warned_if_it_acquires_with_an_inherited_value(caplog):
+    @task
+    async def heir(value: str) -> None:
+        await current_execution().acquire("quota", api.key(value))
+
+    @task(sensitive=["secret"])
+    async def parent(secret: str) -> None:
+        await current_execution().call("child", heir.step(secret))
+
+    client = (await AuthNodes().start()).client()
+    await client.set_limit(api, max_concurrency=5)
+    async with Worker(client, tasks=[parent, heir]):
+        await (await parent.submit(client, ESCAPED)).result()
+    assert "the key of limit 'api' repeats a sensitive argument" in caplog.text

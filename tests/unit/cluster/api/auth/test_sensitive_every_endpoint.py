@@ -209,7 +209,8 @@ async def populate(nodes):
         await asyncio.sleep(10)
         first = {"queue": "pay", "payload": pay.envelope(SECRET, fails=True), "retry": Retry(1)}
         steps = {"a": first, "b": first | {"queue": "idle", "after": ["a"], "when": "always"}}
-        await nodes.admin("POST", "/v1/workflows", {"steps": steps})
+        keyed = {"steps": steps, "idempotency_key": SECRET["escaped"]}
+        await nodes.admin("POST", "/v1/workflows", keyed)
         await (await parent.submit(client, SECRET)).result()
         await asyncio.sleep(2)
     await pay.with_options(limits=[hashed.per(PATHS[0])]).submit(client, SECRET)  # it is held
