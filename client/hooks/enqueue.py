@@ -134,11 +134,7 @@ class _Batch:
             propagate(self._context)
         self._inherited = _of_application(self._context)
         self._reserved = {k: v for k, v in self._context.items() if k not in self._inherited}
-        if running is not None and (masker := running.masker()) is not None:
-            calls = [_with_inherited_marks(call, masker) for call in calls]
-            if running.task_call is not None:
-                _check_limits(calls, *running.task_call)
-        self._calls = [(call, self._outgoing(call)) for call in calls]
+        self._calls = [(call, self._outgoing(call)) for call in inherit_sensitive(calls)]
 
     def hooks(self) -> Iterator[tuple[Hook, OutgoingJob]]:
         for call, outgoing in self._calls:
@@ -164,6 +160,16 @@ class _Batch:
         if isinstance(job.schedule, Recurring):  # each run is a trace of its own
             headers = {name: value for name, value in headers.items() if name not in TRACE_HEADERS}
         return ignoring_headers(replace(job, payload=replace(job.payload, headers=headers)))
+
+
+def inherit_sensitive(calls: Iterable[OutgoingCall]) -> Iterable[OutgoingCall]:
+    """Mark the arguments that repeat a sensitive one of the running job. Raises TypeError."""
+    running = EXECUTION.get(None)
+    if running is not None and (masker := running.masker()) is not None:
+        calls = [_with_inherited_marks(call, masker) for call in calls]
+        if running.task_call is not None:
+            _check_limits(calls, *running.task_call)
+    return calls
 
 
 def _with_inherited_marks(call: OutgoingCall, masker: Masker) -> OutgoingCall:

@@ -14,6 +14,7 @@ from timeball.client.definitions.canonical import digest
 from timeball.client.definitions.times import caller_level, normalized
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
+from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
 from timeball.client.messages import (
     OWNER_TAG,
     CheckedJob,
@@ -21,6 +22,7 @@ from timeball.client.messages import (
     JobChanged,
     JobPut,
     NamedJob,
+    NewJob,
     Recurring,
     ScheduleChange,
     Timetable,
@@ -270,7 +272,9 @@ def _job(
     """Return the keywords of `put_job`."""
     options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
     tags = (*options.get("tags", ()), OWNER_TAG + _owner(task.name))
-    return {**options, "tags": tags, "payload": call}
+    job = NewJob(payload=call, limits=options.get("limits", ()))
+    (marked,) = inherit_sensitive([OutgoingCall(task, job)])
+    return {**options, "tags": tags, "payload": marked.job.payload}
 
 
 async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:

@@ -162,6 +162,7 @@ async def parent(secret: dict[str, Any]) -> None:
     await run.call("child", unmarked.step(secret))
     await unmarked.aenqueue(f"Bearer {secret['escaped']}")
     await Workflow(unmarked.step(secret["number"])).submit(run.client)
+    await unmarked.aput_schedule("heir", Every(DAY), secret["escaped"])
     run.follow_up(unmarked.step(secret["nested"]))
     run.add_steps(unmarked.step(secret["long"]))
     for limit in all_limits(secret):
