@@ -56,7 +56,7 @@ def test_no_tool_lets_a_timeout_without_a_message_escape() -> None:
         f"{path.relative_to(ROOT)}:{line}"
         for folder in ("bench", "cluster/dev", "cluster/provisioning", "client/cli")
         for path in (ROOT / folder).rglob("*.py")
-        if path.name != "time_limits.py" and re.search(LIMIT, path.read_text())
+        if path.name != "timeouts.py" and re.search(LIMIT, path.read_text())
         for line in unhandled_limits(ast.parse(path.read_text()))
     ]
     assert not found, "use `waiting_for` or `in_time`"

@@ -85,7 +85,7 @@ class Relays:
         """The rows that were still pending in the end."""
         self._hosts: dict[int, Process] = {}
         process = Process(around.loop, name)
-        process.start(self._commit())
+        process.start(self._run())
         process.start(drain(real_client(around, urls, name, process, rng), RELAYED))
         for place in range(2):
             self._start(place)
@@ -100,6 +100,12 @@ class Relays:
                 yield f"{rule}: row {row} became {executions}"
 
     # --- the application -----------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        try:
+            await self._commit()
+        finally:  # also in a run that is cut short
+            self._db.close()
 
     async def _commit(self) -> None:
         around, rng = self._around, self._rng
@@ -117,7 +123,6 @@ class Relays:
         for process in self._hosts.values():
             self._kill(process)
         self._pending = {int(key) for key in self._table.keys("pending")}
-        self._db.close()
         self.ended.set()
 
     async def _wait_for_the_relays(self) -> None:
