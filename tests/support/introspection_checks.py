@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-_PATH = Path(__file__).resolve().parents[2] / "client" / "durable" / "introspection.py"
+_PATH = Path(__file__).resolve().parents[2] / "client/durable/observed/introspection.py"
 _spec = importlib.util.spec_from_file_location(
     "timeball.client.durable.observed.introspection", _PATH
 )

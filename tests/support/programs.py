@@ -1,6 +1,6 @@
 """Installs the external programs that slow tests run, pinned, under build/programs.
 
-`make programs` installs them, and `program` installs a missing one on first use. Nothing
+`make programs` installs all of them, and `program` installs a missing one on first use. Nothing
 outside build/ is changed, and no privileges are needed. If a package cannot be installed, a program
 of the same name on PATH is used.
 """
@@ -47,8 +47,6 @@ PROGRAMS = {
     "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # .ci/run
 }
 """Each program's package, and its path in the package."""
-ON_REQUEST = ("python3.13",)
-"""No test runs these, so `make programs` leaves them out."""
 
 
 class NotInstallable(Exception):
@@ -125,7 +123,7 @@ def _run(*command: str) -> str:
 
 if __name__ == "__main__":
     try:
-        for each in sys.argv[1:] or [name for name in PROGRAMS if name not in ON_REQUEST]:
+        for each in sys.argv[1:] or PROGRAMS:
             print(program(each))
     except NotInstallable as error:
         sys.exit(str(error))
