@@ -12,7 +12,12 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-RAISED = {"cryptography": "45.0.1", "opentelemetry-api": "1.28", "pydantic": "2.12.2"}
+RAISED = {
+    "cryptography": "45.0.1",
+    "opentelemetry-api": "1.28",
+    "pydantic": "2.12.2",
+    "pydantic-core": "2.41.4",
+}
 """The lowest versions that the agent frameworks and their tests accept."""
 
 

@@ -91,6 +91,8 @@ class PydanticSchemas(GenerateJsonSchema):
         if kind.startswith("function-") or kind == "lax-or-strict":
             if schema.get("schema", {}).get("type") in ("url", "multi-host-url"):
                 return self._single_value(schema["schema"], described)
+            if {"type": "string", "format": "fraction"} in described.get("anyOf", ()):
+                return with_facts(described, type=kind == "lax-or-strict" and "fraction")
             # Pydantic parses it in Python, and its format says how.
             if "format" in described and _core_type(described) in ("str", "bytes"):
                 described.pop("anyOf", None)  # a strict and a lax string
@@ -104,8 +106,8 @@ class PydanticSchemas(GenerateJsonSchema):
                 described["additionalProperties"] = values
             keys = self.generate_inner(schema["keys_schema"])
             return with_facts(described, keys=keys != {"type": "string"} and keys)
-        if kind == "named-tuple":
-            names = schema["cls"]._fields
+        if kind in ("named-tuple", "call"):  # the latter in older versions of Pydantic
+            names = getattr(schema.get("cls") or schema["function"], "_fields", ())
             return with_facts(described, attributes={name: at for at, name in enumerate(names)})
         if kind == "model-fields":
             return self._with_aliases(schema["fields"], described)

@@ -16,6 +16,7 @@ from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
 from email.utils import parseaddr
+from fractions import Fraction
 from functools import partial
 from pathlib import PurePosixPath
 from typing import Annotated, Any, NoReturn
@@ -118,7 +119,8 @@ class ValueParser:
         elif facts.type in _OTHERS:
             self._parse = partial(_OTHERS[facts.type], **constraints)
         self._steps = _STEPS.get(facts.type, 10 if facts.type in _OTHERS else 4)
-        self._expands_exponent = facts.core.get("type") == "fraction" or "multiple_of" in facts.core
+        is_fraction = "fraction" in (facts.type, facts.core.get("type"))
+        self._expands_exponent = is_fraction or "multiple_of" in facts.core
         if "email" in facts.type:
             _email("a@example.com")  # its imports must not count toward a call's budget
         if facts.core:
@@ -245,6 +247,7 @@ _OTHERS: dict[str, Callable[..., Any]] = {
     "flag": _flag,
     "float16": partial(_short_float, "<e"),
     "float32": partial(_short_float, "<f"),
+    "fraction": Fraction,
     "ndarray": _array,
     "path": PurePosixPath,
     "zoneinfo": ZoneInfo,
