@@ -35,6 +35,7 @@ from timeball.cluster.wire.timestamps import render_timestamp
 _REVEAL = AuditRule(REVEAL)
 _SAME_REVEAL_MS = 3_600_000
 """A caller that reads a job again within this time, as one that polls does, adds no entry."""
+_DAY_MS = 86_400_000
 _MAX_SCANNED = 5_000
 _MAX_JOB_IDS = 20_000
 """A page ends when it has examined this many entries, or lists this many jobs."""
@@ -123,7 +124,9 @@ async def list_audit(call: ApiCall) -> messages.AuditPage:
         if wanted.admits(entry) and (seen := _visible(call, entry)) and wanted.admits(seen):
             found.append(_render(seen))
             job_ids += len(found[-1].job_ids)
-    summaries = [_visible_summary(call, one) for one in services.state.audit.dropped.values()]
+    summaries = [
+        _visible_summary(call, one, wanted.job) for one in services.state.audit.dropped.values()
+    ]
     dropped = tuple(_render_summary(one) for one in summaries if one and wanted.may_admit(one))
     return messages.AuditPage(found, next_cursor, services.applied_index, dropped)
 
@@ -147,8 +150,10 @@ def _visible(call: ApiCall, entry: AuditEntry) -> AuditEntry | None:
     return replace(entry, target="", detail="", affected=parts) if parts else None
 
 
-def _visible_summary(call: ApiCall, dropped: DroppedEntries) -> DroppedEntries | None:
-    """A summary that includes other queues than the caller's is shown without count and actors."""
+def _visible_summary(
+    call: ApiCall, dropped: DroppedEntries, job: int | None
+) -> DroppedEntries | None:
+    """Of a summary that includes other queues, a caller learns only the action and the days."""
     if dropped.admins_only and not call.may(permissions.ADMIN_CLUSTER):
         return None
     if call.scope is None:
@@ -156,7 +161,13 @@ def _visible_summary(call: ApiCall, dropped: DroppedEntries) -> DroppedEntries |
     own = dropped.queues and tuple(x for x in dropped.queues if _may_see(call, Affected((x,))))
     if own and own == dropped.queues:
         return dropped
-    return None if own == () else replace(dropped, count=0, actors=None, queues=own)
+    if own == ():
+        return None
+    if job is not None and call.job(job) is None:  # trying ids would find another queue's job
+        dropped = replace(dropped, max_job=job)
+    first_ms = dropped.first_ms // _DAY_MS * _DAY_MS
+    last_ms = (dropped.last_ms // _DAY_MS + 1) * _DAY_MS - 1
+    return replace(dropped, count=0, first_ms=first_ms, last_ms=last_ms, actors=None, queues=own)
 
 
 def _render_summary(dropped: DroppedEntries) -> messages.DroppedAuditEntries:

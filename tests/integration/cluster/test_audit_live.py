@@ -9,7 +9,7 @@ import json
 
 from click.testing import CliRunner
 
-from timeball.client import After, Client
+from timeball.client import After, Client, NewJob
 from timeball.client.cli.app import main
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -65,3 +65,18 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
         rows = list(csv.DictReader(io.StringIO(text)))
         assert (rows[1]["detail"], rows[1]["target"][0]) == ('reason="=1+1"', "'")
         assert "revealArguments" in await timeball("audit", "list", "--action", "reveal")
+
+
+async def test_audit_commands_warn_of_dropped_entries_on_standard_error(tmp_path):
+    cluster = LocalCluster.in_directory(tmp_path, names=("a",))
+    with (tmp_path / "timeball.toml").open("a") as config:
+        config.write("\n[limits]\nkeep_audit_bytes = 65_536\n")
+    async with cluster, Client(cluster.urls) as client:
+        jobs = await client.create_many([NewJob()] * 150)
+        await asyncio.gather(*(client.cancel(job.job_id) for job in jobs))
+        environment = {"TIMEBALL_URLS": cluster.urls[0]}
+        for arguments in ("audit list", "audit list --json", "audit export"):
+            result = await asyncio.to_thread(CliRunner().invoke, main, arguments, env=environment)
+            assert result.exit_code == 0, result.output
+            assert result.stderr.count("the audit log was full, and dropped") == 1
+            assert "dropped" not in result.stdout

@@ -12,6 +12,14 @@ PERSON = ["test_task_and_workflow_that_a_person_starts_are_audited"]
 
 RULES = (
     Mutant(
+        "audit-summary-shows-times-of-other-queues",
+        "A limited key does not learn at what time others acted.",
+        f"{ENDPOINTS}::_visible_summary",
+        " last_ms=last_ms,",
+        "",
+        ["test_dropped_entries_tell_a_limited_key_no_times_or_job_ids_of_other_queues"],
+    ),
+    Mutant(
         "repeated-cancel-is-audited",
         "Cancelling a cancelled job adds no entry.",
         "cluster/state/features/audit.py::_is_cancellable",

@@ -312,6 +312,26 @@ async def test_flood_of_cancels_spares_a_revocation_and_a_search_says_what_was_d
     assert len(await entries(nodes, "action=revoke")) == 1
 
 
+@virtual
+async def test_dropped_entries_tell_a_limited_key_no_times_or_job_ids_of_other_queues():
+    nodes = AuthNodes()
+    nodes._config += "[limits]\nkeep_audit_bytes = 65_536\n"
+    await nodes.start()
+    tenant = await nodes.create_key("tenant", "read", queues=["mail"])
+    for number in range(120):
+        job = (await create(nodes, f"other-{number % 10}"))["job_id"]
+        await nodes.admin("POST", f"/v1/jobs/{job}/cancel")
+    await asyncio.sleep(1)
+
+    async def dropped(query=""):
+        return (await nodes.ask(tenant, "GET", f"/v1/audit?{query}")).body["dropped"]
+
+    (summary,) = await dropped()
+    assert (summary["first_at"][11:19], summary["last_at"][11:19]) == ("00:00:00", "23:59:59")
+    assert await dropped(f"at_after={nodes.true_ms()}") == await dropped(f"job={job}") == [summary]
+    assert await dropped(f"job={(await create(nodes, 'mail'))['job_id']}") == []
+
+
 class Log:
     """A state machine that gets entries of actions outside the log."""
 
