@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -56,6 +56,7 @@ _IF_GIVEN = {
 }
 """The fields that are included unless they are the default object itself, or its empty copy."""
 _FIXMAP, _MAP_16 = 0x80, 0xDE
+_SHORT_TO_LONG = {bytes([_FIXMAP + n]): bytes([_MAP_16, 0, n]) for n in range(16)}
 
 
 def canonical(value: Any, encode: _Encode = msgpack.encode) -> Any:
@@ -100,9 +101,21 @@ def job_fingerprints(module: str, job: JobPut, encode: _Encode = msgpack.encode)
 
     They differ only in the length of the outermost map's header.
     """
-    short = bytes(canonical(job, encode))
-    long = short if short[0] == _MAP_16 else bytes([_MAP_16, 0, short[0] - _FIXMAP]) + short[1:]
-    return [digest(msgpack.encode((module, form))) for form in (long, short)]
+    forms = list(with_each_header(bytes(canonical(job, encode))))
+    return [digest(msgpack.encode((module, form))) for form in reversed(forms)]
+
+
+def with_each_header(encoded: bytes) -> Iterator[bytes]:
+    """Yield encoded data and, if it is a small map, the same with its other header.
+
+    msgspec uses the long header once a struct has 16 fields, even if it omits most of them.
+    """
+    yield encoded
+    for short, long in _SHORT_TO_LONG.items():
+        if encoded[:1] == short:
+            yield long + encoded[1:]
+        elif encoded[:3] == long:
+            yield short + encoded[3:]
 
 
 def digest(content: bytes) -> str:

@@ -220,7 +220,7 @@ class JobParser:
             # The headers of a task's call, such as its trace context, differ between attempts.
             meant = {**value, "headers": None} if called and "headers" in value else value
             whole = spec if meant is sent else replace(spec, payload=meant)
-            # A timetable is the only nested struct that is large enough for its header to grow.
+            # The struct of a one-time job is faster, and a test checks that it is canonical.
             part = canonical_request(whole) if recurs else whole
             self.checksum = extend_checksum(self.checksum, part)
         request_hash = b""

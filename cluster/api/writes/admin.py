@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from hashlib import blake2b
 from http import HTTPStatus
 from typing import Generic, TypeVar
 
 import msgspec
 
+from timeball.client.definitions.canonical import with_each_header
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
@@ -95,7 +96,8 @@ class Write(Generic[T]):
         if not self._request_id:
             result: T = await self._call.propose(operation)
             return result
-        once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
+        fingerprint = next(_fingerprints(self._request))
+        once = Idempotent(self._request_id, fingerprint, operation, self.context)
         return self._read(await self._call.propose(once))
 
     async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -119,7 +121,7 @@ class Write(Generic[T]):
         return self._read(recorded)
 
     def _read(self, recorded: Recorded) -> T:
-        if recorded.fingerprint != _fingerprint(self._request):
+        if recorded.fingerprint not in _fingerprints(self._request):
             raise KeyReused.at(
                 "request_id",
                 f"request id {self._client_id!r} was already used with another method, path,"
@@ -135,10 +137,12 @@ def _request_id(services: Services, request: Request) -> str:
     return request_id if request_id and services.state.level >= feature_levels.RECEIPTS else ""
 
 
-def _fingerprint(request: Request) -> bytes:
+def _fingerprints(request: Request) -> Iterator[bytes]:
+    """Yield the hash of a request, and then that of its encoding by another release."""
     conditions = (request.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH))
     head = "\n".join((request.method, request.path, *conditions, ""))
-    return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()
+    for body in with_each_header(request.body):
+        yield blake2b(head.encode(errors="replace") + body, digest_size=8).digest()
 
 
 async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -> None:
@@ -152,8 +156,10 @@ async def record_action(call: ApiCall, target: str = "", *, once: bool = True) -
     if not isinstance(audited, Audited):
         return
     if once and (request_id := call.scoped(_request_id(services, request))):
-        receipt = await services.propose(Idempotent(request_id, _fingerprint(request), audited))
-        if receipt.fingerprint == _fingerprint(request):  # else another request has used the id
+        receipt = await services.propose(
+            Idempotent(request_id, next(_fingerprints(request)), audited)
+        )
+        if receipt.fingerprint in _fingerprints(request):  # else another request has used the id
             return
     await services.propose(audited)
 

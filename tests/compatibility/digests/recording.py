@@ -110,6 +110,20 @@ def computed_names() -> facts.Interface:
     }
 
 
+def task_fingerprints() -> facts.Interface:
+    """A release may improve the schemas, which must change a fingerprint. Leave such parts out."""
+    if (module := sys.modules.get("timeball.client.tasks.declarations")) is None:  # before 0.15.0
+        return {}
+    schema_of = module.schema_of
+
+    def without_extensions(*args):
+        return {key: x for key, x in schema_of(*args).items() if not key.startswith("x-")}
+
+    with patch.object(module, "schema_of", without_extensions):
+        declared = module.task_declarations(each for each in TASKS if each.name != "ship")
+        return {f"task {each.name}": [each.fingerprint] for each in declared}
+
+
 async def record() -> facts.Interface:
     """Return the digests by what they belong to."""
     log, consensus = LogReader(), embedded.SingleNodeConsensus
@@ -123,16 +137,13 @@ async def record() -> facts.Interface:
                     found[f"schedule {job.name}"] += declared_job.job_fingerprints(
                         job.module, job.job
                     )[1:]
-            for each in log.of_type("TaskDeclaration"):
-                if each.name != "ship":  # a release may improve the schema of its argument
-                    found[f"task {each.name}"] = [each.fingerprint]
             for scenario in sample_app.SCENARIOS:
                 log.structs.clear()
                 await scenario(client)
                 found[scenario.__name__] = list(request_digests(log))
             await (await sample_app.fulfil.submit(client)).result()
             found["durable task"] = sorted(set(replay_digests(log)))
-    return found | computed_names()
+    return found | task_fingerprints() | computed_names()
 
 
 if __name__ == "__main__":

@@ -5,11 +5,15 @@ import pytest
 
 from compatibility import facts
 from compatibility.digests.processes import record_digests
+from support.auth_nodes import ADMIN, HOURLY, AuthNodes
+from support.raft_harness import virtual
 from timeball.client import SoftTimeout
 from timeball.client import messages as m
 from timeball.client.definitions.canonical import canonical
 from timeball.client.handlers.outcomes import is_one_of
 from timeball.client.tasks.envelope import Envelope
+from timeball.cluster.api.encoding.codec import canonical_request, extend_checksum
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema.canonical import canonical_settings
 
@@ -50,6 +54,38 @@ def test_new_fields_change_the_canonical_form_only_if_they_are_set(value):
     )
     assert form(grown(**fields)) == form(value)
     assert form(grown(**fields, new_3=0)) != form(value)
+
+
+@pytest.mark.parametrize("schedule", [m.At(1), m.After(1)])
+def test_checksum_of_a_one_time_job_equals_that_of_its_canonical_form(schedule):
+    """`JobParser.build` hashes the struct, which is faster. That is right only while this holds."""
+    job = m.NewJob(
+        schedule=schedule,
+        retry=m.Retry(3),
+        idempotency=m.Idempotency(),
+        debounce=m.Debounce(key="a", delay_ms=1),
+        limits=(m.LimitUse("api"),),
+        batch=m.Batch(2),
+    )
+    assert extend_checksum(1, job) == extend_checksum(1, canonical_request(job))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@virtual
+async def test_request_id_stays_valid_when_another_release_sends_another_map_header(order):
+    async def put(header, queue="mail"):
+        body = header + msgspec.msgpack.encode({"queue": queue, "schedule": HOURLY})[1:]
+        request = Request("PUT", "/v1/jobs/by-name/nightly", "", headers, body)
+        return (await node.application.handle(request)).status
+
+    node = await (await AuthNodes().start()).serving()
+    headers = {
+        "authorization": f"Bearer {ADMIN}",
+        "content-type": "application/msgpack",
+        "timeball-request-id": "deploy-1",
+    }
+    first, second = (b"\x82", b"\xde\x00\x02")[::order]
+    assert [await put(first), await put(second), await put(second, "other")] == [201, 201, 422]
 
 
 def test_retry_policy_may_name_an_exception_by_its_released_module():

@@ -43,7 +43,7 @@ RULES = (
         "receipt-of-another-request",
         "A receipt answers only the request that it was made for.",
         f"{WRITE}._read",
-        "recorded.fingerprint != _fingerprint(self._request)",
+        "recorded.fingerprint not in _fingerprints(self._request)",
         "False",
         ["test_request_id_reused_for_a_different_admin_write_gets_422"],
     ),
