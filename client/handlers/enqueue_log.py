@@ -11,10 +11,9 @@ from __future__ import annotations
 import functools
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
 from types import SimpleNamespace
 from typing import Any, get_origin, get_type_hints
 
@@ -29,14 +28,14 @@ from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoin
 from timeball.client.runtime.running import calling_execution
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import (
+    Canonical,
     Hashes,
     canonical_hashes,
-    equivalent_hashes,
     hash_of,
     hash_of_job,
     inputs_of_job,
 )
-from timeball.client.values.record_defaults import note_payload
+from timeball.client.values.record_defaults import earlier_forms, note_payload
 from timeball.client.values.value_types import encode_message
 
 ENQUEUED = "$enqueued-"
@@ -50,7 +49,7 @@ _EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
 
 
-_StoredHashes = tuple[Hashes, Hashes | None]
+_StoredHashes = tuple[Hashes, Canonical | None]
 """The hashes of a request, and its canonical ones if they differ."""
 
 
@@ -58,8 +57,9 @@ _StoredHashes = tuple[Hashes, Hashes | None]
 class _Earlier:
     """A request that an earlier run has made."""
 
-    exact: dict[int, int | None]
-    """Its exact hash, if that is stored, by each of its hashes."""
+    whole: Canonical
+    """Its hashes with all fields."""
+    canonical: Canonical
     result: dict[str, Any]
 
 
@@ -77,11 +77,10 @@ class Enqueues:
             if checkpoint.name.startswith(ENQUEUED):
                 for request_hash, result in checkpoint.value:
                     fields = dict(result)
-                    earlier = _Earlier({request_hash: fields.pop(_EXACT, None)}, fields)
-                    if canonical := fields.pop(_CANONICAL, None):
-                        earlier.exact.setdefault(*canonical)
+                    whole = Canonical(request_hash, fields.pop(_EXACT, None))
+                    earlier = _Earlier(whole, Canonical(*fields.pop(_CANONICAL, whole)), fields)
                     self._unmatched.add(earlier)
-                    for each in earlier.exact:
+                    for each in {whole.hash, earlier.canonical.hash}:
                         self._stored[each].append(earlier)
         self.unstored: deque[tuple[str, bytes | _StoredHashes, Any]] = deque()
         """The method, the request (its hashes, if it is large) and the result of each."""
@@ -180,18 +179,36 @@ class Enqueues:
             self._add("create", requests[place], result)
         return known
 
-    def _take(self, method: str, request: bytes) -> Any:
-        if not (self._unmatched and request):
-            return None
+    def _candidates(self, method: str, request: bytes) -> Iterator[tuple[_Earlier, bool]]:
+        """Yield the earlier requests that match, likeliest first, and whether exactly."""
+
+        def stored_with(own: Hashes) -> Iterator[tuple[_Earlier, bool]]:
+            for each in list(self._stored.get(own.hash, ())):
+                if each.whole.hash == own.hash:
+                    yield each, each.whole.exact in (None, own.exact)
+
         decoded, hashes_of = msgspec.msgpack.decode(request), functools.partial(_hashes, method)
-        for hashes in chain([hashes_of(decoded)], equivalent_hashes(decoded, hashes_of)):
-            if results := list(self._stored.get(hashes.hash, ())):
+        yield from stored_with(whole := hashes_of(decoded))
+        own = canonical_hashes(decoded, hashes_of) or Canonical(*whole)
+        for each in list(self._stored.get(own.hash, ())):
+            if own.matches(each.canonical):
+                yield each, each.canonical.exact in (None, own.exact)
+        if not self._stored.get(whole.hash):
+            for form in earlier_forms(decoded):
+                yield from stored_with(hashes_of(form))
+
+    def _take(self, method: str, request: bytes) -> Any:
+        stored = None
+        for each, is_exact in (
+            self._candidates(method, request) if self._unmatched and request else ()
+        ):
+            if is_exact:
+                stored = each
                 break
+            stored = stored or each
         else:
-            return None
-        same = (each for each in results if each.exact[hashes.hash] in (None, hashes.exact))
-        if (stored := next(same, None)) is None:
-            stored = results[0]
+            if stored is None:
+                return None
             if not UNCHECKED.get():
                 calling_execution().warn(
                     f"a replay has called {_shown(method)} with another date, time, "
@@ -201,8 +218,8 @@ class Enqueues:
                     "make it inside `with run.unchecked():`"
                 )
         self._unmatched.remove(stored)
-        for each in stored.exact:
-            self._stored[each].remove(stored)
+        for key in {stored.whole.hash, stored.canonical.hash}:
+            self._stored[key].remove(stored)
         if method == "create_api_key":
             calling_execution().warn(
                 "a replay gets an API key without its secret, which is never stored; create the "

@@ -164,6 +164,8 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     """With `submit`: the job, as a create would describe it."""
     module: str = ""
     """With `APP/*` among the `modules`: the module that declared the job."""
+    fingerprints: tuple[str, ...] | None = None
+    """In a worker's dry run: the fingerprint in effect, if any, and those that it superseded."""
 
 
 class SchedulesDeclared(Answer, frozen=True):

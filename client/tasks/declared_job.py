@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -30,9 +32,13 @@ from timeball.client.messages.schedule_list import app_module
 from timeball.client.messages.schedules import UNSTATED_OVERLAP
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.transport.flow import encode, encode_request
+from timeball.client.values.annotations import attributes_of
+from timeball.client.values.plain import to_plain
 from timeball.client.values.record_defaults import earlier_forms
 
 S = TypeVar("S")
+_Decode = Callable[[Any, Any], dict[str, Any]]
+"""`Task.arguments`."""
 
 DECLARABLE = frozenset({"schedule", *JobKeywords.__annotations__})
 """The options that a declared job can have."""
@@ -82,32 +88,61 @@ def declared_job(
 
 
 async def with_stored_fingerprints(
-    client: Client, jobs: Sequence[DeclaredJob]
+    client: Client, jobs: Sequence[DeclaredJob], decoders: Mapping[str, _Decode]
 ) -> tuple[DeclaredJob, ...]:
-    """Give each job the equivalent fingerprint that the cluster knows, if there is one.
+    """Replace each job with the equivalent one whose fingerprint the cluster knows, if any.
 
-    With any other, the job would count as new code, and undo what operators have done. Dry runs
-    find it on nodes of every release. The stored one stays valid for older workers.
+    With any other, the job would count as new code, and undo what operators have done. The stored
+    one stays valid for older workers. If a dry run does not list the stored fingerprints, each
+    candidate takes a dry run of its own. `decoders` are by the name of a job with arguments.
     """
     found = {job.name: job for job in jobs}
-    untried = {job.name: _equivalent_fingerprints(job) for job in jobs}
-    while probes := tuple(
-        replace(found[name], fingerprint=rest.pop(0)) for name, rest in untried.items() if rest
-    ):
-        results = await client.declare_schedules(ScheduleDeclaration(probes, dry_run=True))
-        for probe, result in zip(probes, results, strict=True):
+    untried = {job.name: _equivalents(job, decoders.get(job.name)) for job in jobs}
+    probes = [next(each) for each in untried.values()]
+    while probes:
+        results = await client.declare_schedules(ScheduleDeclaration(tuple(probes), dry_run=True))
+        tried, probes = probes, []
+        for probe, result in zip(tried, results, strict=True):
             if result.status in (*_IN_EFFECT, "superseded"):
                 found[probe.name] = probe
-            if result.status in _IN_EFFECT:
-                del untried[probe.name]
+            if result.status in _IN_EFFECT or (known := result.fingerprints) == ():
+                continue
+            rest = (x for x in untried[probe.name] if known is None or x.fingerprint in known)
+            probes += itertools.islice(rest, 1)
+            await asyncio.sleep(0)  # a thousand changed jobs must not delay the heartbeats
     return tuple(found[job.name] for job in jobs)
 
 
-def _equivalent_fingerprints(declared: DeclaredJob) -> list[str]:
-    """Include those from before the classes of its arguments gained fields with defaults."""
-    payload = msgpack.decode(canonical(declared.job.payload, encode))
-    jobs = [declared.job, *(replace(declared.job, payload=x) for (x,) in earlier_forms([payload]))]
-    return [each for job in jobs for each in job_fingerprints(declared.module, job, encode)]
+def _equivalents(declared: DeclaredJob, decode: _Decode | None) -> Iterator[DeclaredJob]:
+    """Yield a job as each release, and each earlier version of its records, has declared it."""
+    call = declared.job.payload
+    for payload in itertools.chain([call], _earlier_payloads(call, decode) if decode else ()):
+        job = replace(declared.job, payload=payload)
+        for fingerprint in job_fingerprints(declared.module, job, encode):
+            yield replace(declared, fingerprint=fingerprint, job=job)
+
+
+def _earlier_payloads(call: Envelope, decode: _Decode) -> Iterator[Any]:
+    """Yield the payloads that lack some fields, and yet give the task the same arguments."""
+
+    def received(payload: Any) -> object:
+        with suppress(Exception):  # a required field is missing, or the user's class raises
+            copy = msgpack.decode(encode(payload))  # decoding may change it
+            return _contents(decode(copy["args"], copy.get("types", ())))
+        return None
+
+    payload = msgpack.decode(canonical(call, encode))
+    if (arguments := received(payload)) is not None:
+        yield from (x for (x,) in earlier_forms([payload], lists=True) if received(x) == arguments)
+
+
+def _contents(value: Any) -> object:
+    """Make a value comparable. Its class may lack `==`, and msgspec encodes no unset default."""
+    if (names := attributes_of(type(value))) is not None:
+        return type(value), [_contents(getattr(value, name, None)) for name in names]
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        return list(map(_contents, value.items() if isinstance(value, dict) else value))
+    return type(value), to_plain(value)[1]
 
 
 async def submit_declared(
@@ -127,7 +162,7 @@ async def submit_declared(
         if all(getattr(put, n) == getattr(forms[0].job, n) for n in (*_IDENTITY, "requires")):
             try:
                 with suppress(InvalidRequest, Conflict):  # the create reports what is invalid
-                    known = await with_stored_fingerprints(client, forms)
+                    known = await with_stored_fingerprints(client, forms, {})
                     declared = replace(known[0], job=put)
                     if len(forms) > 1:
                         probe = ScheduleDeclaration(known, dry_run=True)
@@ -172,13 +207,7 @@ def _without_headers(payload: object) -> object:
 
 def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     options = {name: value for name, value in given.items() if value is not None}
-    for name in options.keys() & {
-        "timeout_ms",
-        "expires_after_ms",
-        "cleanup_timeout_ms",
-        "deadline_ms",
-    }:
-        options[name] = duration_ms(options[name], name)
+    options |= {name: duration_ms(x, name) for name, x in options.items() if name.endswith("_ms")}
     for name in options.keys() & {"tags", "requires"}:
         options[name] = tuple(sorted(options[name]))  # a set's order differs between processes
     return normalized(JobPut(payload=payload, **options))

@@ -65,6 +65,7 @@ class PeriodicTasks:
                 detail = f"task {first.task.name!r} has a schedule of the same name"
                 raise InvalidSchedule(entry.task, detail, entry.label)
         self._entries = list(entries.values())
+        self._decoders = {name: entry.task.arguments for name, entry in entries.items()}
 
         declaring = {each.module for task in tasks for each in task.declared_schedules}
         # Every script is `__main__`, so that name identifies no program.
@@ -98,7 +99,8 @@ class PeriodicTasks:
     async def resolve(self, client: Client) -> ScheduleDeclaration:
         """Return the request, adapted to what earlier versions of the code have declared."""
         request = await self._resolve_names(client)
-        return replace(request, jobs=await with_stored_fingerprints(client, request.jobs))
+        jobs = await with_stored_fingerprints(client, request.jobs, self._decoders)
+        return replace(request, jobs=jobs)
 
     async def _resolve_names(self, client: Client) -> ScheduleDeclaration:
         """Choose the names of the jobs and of the modules.
@@ -117,7 +119,7 @@ class PeriodicTasks:
             dry_run=True,
         )
         try:
-            probe = replace(probe, jobs=await with_stored_fingerprints(client, probe.jobs))
+            probe = replace(probe, jobs=await with_stored_fingerprints(client, probe.jobs, {}))
             results = await client.declare_schedules(probe)
         except InvalidRequest:
             return self.request  # which is rejected too, with the position of the invalid job

@@ -16,7 +16,7 @@ import enum
 import functools
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -26,11 +26,13 @@ from uuid import UUID
 
 from timeball.client.definitions.headers import is_call
 from timeball.client.values.plain import encode_extension
-from timeball.client.values.record_defaults import earlier_forms, fields_of_record, without_defaults
+from timeball.client.values.record_defaults import fields_of_record, without_defaults
 from timeball.client.values.rewriting import INSIDE
 
 _MAX_PARTS = 10_000
 _MAX_DEPTH = 32
+_MAX_DEFAULTS = 64
+"""So that the canonical hashes of 100 calls fit into one checkpoint."""
 _SLICE = 65_536
 _LEFT_OUT = "?"
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
@@ -47,19 +49,29 @@ class Hashes(NamedTuple):
     exact: int
 
 
-def canonical_hashes(inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]) -> Hashes | None:
-    """Return the canonical hashes of a call; None if its inputs are canonical as they are."""
-    form = without_defaults(inputs)
-    return None if form is None else hashes_of(form)
+class Canonical(NamedTuple):
+    """The hashes of a call without the fields that have their defaults, and one of each field."""
+
+    hash: int
+    exact: int | None
+    defaults: Sequence[int] = ()
+
+    def matches(self, other: Canonical) -> bool:
+        """Whether one call only has more such fields. A changed default makes it another call."""
+        own, others = set(self.defaults), set(other.defaults)
+        return self.hash == other.hash and (own <= others or others <= own)
 
 
-def equivalent_hashes(
-    inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]
-) -> Iterator[Hashes]:
-    """Yield the other hashes that the same call may be stored with, if a record has changed."""
-    if canonical := canonical_hashes(inputs, hashes_of):
-        yield canonical
-    yield from map(hashes_of, earlier_forms(inputs, computed=True))
+def canonical_hashes(inputs: Sequence[Any], hashes_of: Callable[[Any], Hashes]) -> Canonical | None:
+    """Return the canonical hashes of a call; None if no field, or too many, have defaults."""
+    form, omitted = without_defaults(inputs)
+    if not 0 < len(omitted) <= _MAX_DEFAULTS:
+        return None
+    defaults = [
+        (hash_of(str(name), uses) ^ exact_hash_of(uses)) & 0xFFFF_FFFF
+        for (_, name), uses in omitted.items()
+    ]
+    return Canonical(*hashes_of(form), sorted(defaults))
 
 
 def hash_of(name: str, arguments: Iterable[object]) -> int:

@@ -1,17 +1,19 @@
 """Leaves out the fields of records that have their defaults, so that a new one changes no hash.
 
-A record is a dataclass, a struct or a Pydantic model. In a payload it has become a dict,
-which is recognised by having exactly the keys of a class that an annotation has named.
+A record is a dataclass, a struct, an attrs class, a named tuple or a Pydantic model. In a payload
+it has become a dict, which is recognised by having exactly the keys of a class that an annotation
+has named, or a list.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, combinations, islice
-from typing import Any, get_origin
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 
@@ -21,17 +23,27 @@ from timeball.client.values.annotations import parts
 from timeball.client.values.plain import UNSET_FIELDS, to_plain
 from timeball.client.values.rewriting import Altered
 
-_MAX_FORMS = 64
+_MAX_COMBINATIONS = 64
+_MAX_CLASSES_PER_SHAPE = 16
 _MAX_PARTS = 20_000
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _HINT_KEYS = ("types", "hints")
 _COMPUTED = object()
 """Stands for a default that the user's function computes. Calling it could have side effects."""
 
-_Field = tuple[frozenset[Any], str]
-"""The names of all fields of a record, and one of them."""
-_classes: dict[frozenset[Any], type] = {}
-"""The records by the keys that they have in a payload."""
+_Field = tuple[frozenset[Any], Any]
+"""The keys of all fields of a record, and one of them."""
+Omitted = dict[_Field, list[tuple[int, Any]]]
+"""For each field that was left out: from which records, by their numbers, and with which values."""
+_classes: dict[frozenset[Any], tuple[type, ...]] = {}
+"""The records by the keys, or the indexes, that they have in a payload."""
+
+
+class _Declared(NamedTuple):
+    """Describes a field as dataclasses, msgspec and Pydantic do."""
+
+    default: Any
+    default_factory: Any = None
 
 
 def note_records(kind: Any) -> None:
@@ -40,9 +52,10 @@ def note_records(kind: Any) -> None:
         for part in parts(kind, of_models=True):
             if isinstance(cls := get_origin(part) or part, type) and _declared_fields(cls):
                 keys = set(encoded_names(cls).values())
-                if issubclass(cls, msgspec.Struct) and cls.__struct_config__.tag_field:
-                    keys.add(cls.__struct_config__.tag_field)
-                _classes[frozenset(keys)] = cls
+                if issubclass(cls, msgspec.Struct) and (config := cls.__struct_config__).tag_field:
+                    keys.add(0 if config.array_like else config.tag_field)
+                if cls not in (known := _classes.get(frozenset(keys), ())):
+                    _classes[frozenset(keys)] = (cls, *known)[:_MAX_CLASSES_PER_SHAPE]
 
 
 def note_payload(payload: Any) -> None:
@@ -69,25 +82,25 @@ def fields_of_record(value: Any) -> Mapping[Any, Any] | None:
     return {name: getattr(value, name) for name in names}
 
 
-def without_defaults(values: Sequence[Any]) -> list[Any] | None:
-    """Return the canonical form of the values; None if no field in them has its default."""
+def without_defaults(values: Sequence[Any]) -> tuple[list[Any], Omitted]:
+    """Return the canonical form of the values, and what it lacks."""
     omitter = _Omitter()
-    form = omitter.apply(values)
-    return form if omitter.omitted else None
+    return omitter.apply(values), omitter.omitted
 
 
-def earlier_forms(values: Sequence[Any], *, computed: bool = False) -> Iterator[list[Any]]:
+def earlier_forms(values: Sequence[Any], *, lists: bool = False) -> Iterator[list[Any]]:
     """Yield what the values may have been before their classes gained fields, likeliest first.
 
-    With `computed`, a field whose default is computed may be new whatever its value.
+    A field whose default is computed may be new whatever its value. With `lists`, any list of the
+    right length is taken for a record, so the caller must check the form.
     """
-    finder = _Omitter(computed=computed)
+    finder = _Omitter(None, computed=True, lists=lists)
     finder.apply(values)
     fields = tuple(reversed(finder.omitted))  # a new field is usually the last
     sizes = range(1, len(fields) + 1)
-    choices = chain((fields[:n] for n in sizes), *(combinations(fields, n) for n in sizes))
-    for chosen in dict.fromkeys(islice(choices, _MAX_FORMS)):
-        yield _Omitter(chosen, computed).apply(values)
+    several = islice((x for n in sizes[1:] for x in combinations(fields, n)), _MAX_COMBINATIONS)
+    for chosen in dict.fromkeys(chain((fields[:n] for n in sizes), zip(fields), several)):
+        yield _Omitter(frozenset(chosen), computed=True, lists=lists).apply(values)
 
 
 class _Fields(dict[Any, Any]):
@@ -99,10 +112,16 @@ class _Fields(dict[Any, Any]):
 class _Omitter:
     """Copies values without the fields that have their defaults: all of them, or the `chosen`."""
 
-    def __init__(self, chosen: Container[_Field] | None = None, computed: bool = False) -> None:
-        self.omitted: dict[_Field, None] = {}
-        self._chosen, self._computed = chosen, computed
-        self._budget = 0
+    def __init__(
+        self,
+        chosen: Container[_Field] | None = None,
+        *,
+        computed: bool = False,
+        lists: bool = False,
+    ) -> None:
+        self.omitted: Omitted = {}
+        self._chosen, self._computed, self._lists = chosen, computed, lists
+        self._budget = self._records = 0
         self._with_hints: list[tuple[dict[Any, Any], str]] = []
 
     def apply(self, values: Sequence[Any]) -> list[Any]:
@@ -132,18 +151,19 @@ class _Omitter:
             kept = self._copy_fields(value._asdict(), type(value))
             if tuple(kept) == value._fields[: len(kept)]:
                 return tuple(kept.values())
+        elif self._lists and type(value) is list:
+            return list(self._copy_fields(dict(enumerate(value)), dict).values())
         kind = next((x for x in (list, tuple) if isinstance(value, x)), frozenset)
         return kind(map(self._copy, value))
 
     def _copy_fields(self, fields: Mapping[Any, Any], cls: Any) -> dict[Any, Any]:
         names, copy = frozenset(fields), {} if cls is dict else _Fields()
-        defaults = (
-            _encoded_defaults(_classes.get(names, dict)) if cls is dict else _defaults_of(cls)
-        )
+        tables = _encoded_defaults(_classes.get(names, ())) if cls is dict else [_defaults_of(cls)]
+        number = self._records = self._records + 1
         for name, value in fields.items():
-            is_chosen = name in defaults and (self._chosen is None or (names, name) in self._chosen)
-            if is_chosen and self._is_default(value, defaults[name]):
-                self.omitted[names, name] = None
+            is_chosen = tables and (self._chosen is None or (names, name) in self._chosen)
+            if is_chosen and any(self._is_default(value, x[name]) for x in tables if name in x):
+                self.omitted.setdefault((names, name), []).append((number, value))
             else:
                 copy[self._copy(name)] = self._copy(value)
                 if name in _HINT_KEYS and type(value) is list and value:
@@ -171,18 +191,30 @@ def _declared_fields(cls: Any) -> Mapping[str, Any]:
         return {field.name: field for field in msgspec.structs.fields(cls)}
     if dataclasses.is_dataclass(cls):
         return {field.name: field for field in dataclasses.fields(cls)}
+    if hasattr(cls, "_field_defaults"):
+        return {x: _Declared(cls._field_defaults.get(x, msgspec.NODEFAULT)) for x in cls._fields}
+    if attributes := getattr(cls, "__attrs_attrs__", ()):
+        nothing = sys.modules["attr"].NOTHING  # an enum member, which would be encoded as 1
+        given = {
+            x.name: msgspec.NODEFAULT if x.default is nothing else x.default for x in attributes
+        }
+        return {name: _Declared(x, getattr(x, "factory", None)) for name, x in given.items()}
     return cls.model_fields if pydantic_models.is_model_class(cls) else {}
 
 
-def encoded_names(cls: Any) -> dict[str, str]:
-    """Return the key in a payload of each field of a record; nothing for another class."""
+def encoded_names(cls: Any) -> dict[str, Any]:
+    """Return the key or index in a payload of each field of a record; nothing for another class."""
+    config = getattr(cls, "__struct_config__", None)
+    if issubclass(cls, tuple) or (config and config.array_like):
+        first = 1 if config and config.tag_field else 0
+        return {name: index for index, name in enumerate(_declared_fields(cls), first)}
     return {name: getattr(x, "encode_name", name) for name, x in _declared_fields(cls).items()}
 
 
 @functools.lru_cache(maxsize=1_024)
 def _defaults_of(cls: Any) -> dict[str, Any]:
     """A required field has its library's marker as the default, which equals no value."""
-    defaults = dict(cls._field_defaults) if issubclass(cls, tuple) else {}
+    defaults = {}
     for name, field in _declared_fields(cls).items():
         if callable(factory := field.default_factory):
             is_empty = factory in (list, dict, set, frozenset, tuple)
@@ -193,9 +225,11 @@ def _defaults_of(cls: Any) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=1_024)
-def _encoded_defaults(cls: Any) -> dict[str, Any]:
-    defaults, names = {}, encoded_names(cls)
-    for name, default in _defaults_of(cls).items():
-        with suppress(Altered):  # the field is required, or its default cannot be sent
-            defaults[names[name]] = default if default is _COMPUTED else to_plain(default)[0]
-    return defaults
+def _encoded_defaults(classes: tuple[Any, ...]) -> list[dict[Any, Any]]:
+    tables: list[dict[Any, Any]] = [{} for _ in classes]
+    for cls, table in zip(classes, tables, strict=True):
+        names = encoded_names(cls)
+        for name, default in _defaults_of(cls).items():
+            with suppress(Altered):  # the field is required, or its default cannot be sent
+                table[names[name]] = default if default is _COMPUTED else to_plain(default)[0]
+    return tables

@@ -15,7 +15,6 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
@@ -31,7 +30,8 @@ from timeball.client.messages import (
     clip,
     digest_of,
 )
-from timeball.client.values.hashes import Hashes, canonical_hashes, equivalent_hashes
+from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
+from timeball.client.values.record_defaults import earlier_forms
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
@@ -174,14 +174,16 @@ class CodeChanges:
 
         Returns None if they differ, and otherwise whether their exact hashes agree too.
         """
-        stored = {earlier.call_hash: self._exact.get(call.name)}
+        stored = whole = Canonical(earlier.call_hash, self._exact.get(call.name))
         match self._exact.get(f"${call.name}"):
-            case (earlier.call_hash, canonical, exact):  # else it is from a call that was dropped
-                stored[canonical] = exact
-        hashes_of = partial(_hashes, call)
-        for each in chain([hashes_of(inputs)], equivalent_hashes(inputs, hashes_of)):
-            if each.hash in stored:
-                return stored[each.hash] in (None, each.exact)
+            case (earlier.call_hash, *hashes):  # else it is from a call that was dropped
+                stored = Canonical(*hashes)
+        own = canonical_hashes(inputs, partial(_hashes, call)) or Canonical(*_hashes(call, inputs))
+        if own.matches(stored):
+            return stored.exact in (None, own.exact)
+        for form in earlier_forms(inputs):
+            if call.hash(form) == whole.hash:
+                return whole.exact in (None, call.exact_hash(form))
         return None
 
     def _note_exact(self, call: DurableCall, inputs: Sequence[Any], is_exact: bool | None) -> None:

@@ -6,6 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from compatibility.digests.schedules_app import TASKS, cancelled
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
 from timeball.client import Worker
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
@@ -29,8 +31,9 @@ async def cluster():
 
 @pytest.fixture
 def older_node(monkeypatch):
-    """A node before 0.17.0 compares fingerprints as text."""
+    """A node before 0.17.0 compares fingerprints as text, and does not list them."""
     monkeypatch.setattr(code, "job_fingerprints", lambda *_: ())
+    monkeypatch.setattr(code.CodeReconciler, "with_fingerprints", lambda _, result, _queue: result)
 
 
 async def declare_as(release, client, others=()):
@@ -103,6 +106,23 @@ async def test_submit_of_a_periodic_task_keeps_the_stored_fingerprint(cluster, o
     await operate(cluster, client)
     await cancelled.submit(client)
     assert (await declare_as(release, client))[0] == "unchanged"
+
+
+@virtual
+async def test_dry_run_lists_fingerprints_only_to_workers_of_the_queue():
+    async def declare(role, queue, dry_run=True):
+        job = {"queue": queue, "schedule": {"type": "cron", "expression": "@daily"}}
+        jobs = [{"name": "mail.a", "module": "shop", "fingerprint": "1", "job": job}]
+        body = {"jobs": jobs, "dry_run": dry_run}
+        reply = await nodes.ask(keys[role], "POST", "/v1/schedules/declare", body)
+        return reply.body["results"][0].get("fingerprints")
+
+    nodes = await AuthNodes().start()
+    keys = {role: await nodes.create_key(role, role) for role in ("submit", "work")}
+    await declare("submit", "mail", dry_run=False)
+    assert await declare("work", "mail") == ["1"]
+    assert await declare("work", "other") == []
+    assert await declare("submit", "mail") is None
 
 
 async def test_node_recognises_the_other_fingerprint_in_a_large_request(cluster):

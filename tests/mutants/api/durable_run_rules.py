@@ -11,10 +11,18 @@ MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
     Mutant(
+        "replay-ignores-changed-default",
+        "A record whose default has changed is another argument.",
+        "client/values/hashes.py::Canonical.matches",
+        " and (own <= others or others <= own)",
+        "",
+        ["test_replay_does_not_take_an_enqueue_with_a_changed_default_for_the_stored_one"],
+    ),
+    Mutant(
         "replay-repeats-enqueue-with-new-field",
         "A new field with its default makes a replay repeat no enqueue.",
-        "client/handlers/enqueue_log.py::Enqueues._take",
-        "equivalent_hashes(decoded, hashes_of)",
+        "client/handlers/enqueue_log.py::Enqueues._candidates",
+        "earlier_forms(decoded)",
         "()",
         ["test_replay_is_unaffected_by_fields_that_have_their_defaults"],
     ),
@@ -333,8 +341,8 @@ RULES = (
     Mutant(
         "replay-silently-takes-another-enqueue",
         "An enqueue that differs from the stored one in a date or a float is warned of.",
-        "client/handlers/enqueue_log.py::Enqueues._take",
-        "each.exact[hashes.hash] in (None, hashes.exact)",
+        "client/handlers/enqueue_log.py::Enqueues._candidates",
+        "each.whole.exact in (None, own.exact)",
         "True",
         ["test_enqueues_that_differ_only_in_a_date_keep_their_jobs_in_another_order"],
     ),

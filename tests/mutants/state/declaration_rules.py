@@ -8,10 +8,26 @@ QUEUES = "cluster/api/endpoints/declarations/queues.py"
 
 RULES = (
     Mutant(
+        "declared-job-ignores-changed-argument",
+        "A schedule is unchanged only if its task gets the same arguments.",
+        "client/tasks/declared_job.py::_earlier_payloads",
+        " if received(x) == arguments",
+        "",
+        ["test_schedule_changes_when_a_dict_gains_a_key_that_is_a_default_of_some_class"],
+    ),
+    Mutant(
+        "dry-run-shows-fingerprints-to-all",
+        "Only workers get the hashes of declared arguments.",
+        "cluster/api/writes/declarations/code.py::CodeReconciler.with_fingerprints",
+        "not self._call.may(permissions.WORK)",
+        "False",
+        ["test_dry_run_lists_fingerprints_only_to_workers_of_the_queue"],
+    ),
+    Mutant(
         "declared-job-changes-with-new-field",
         "A new field with its default in an argument changes no schedule.",
-        "client/tasks/declared_job.py::_equivalent_fingerprints",
-        "earlier_forms([payload])",
+        "client/tasks/declared_job.py::_earlier_payloads",
+        "earlier_forms([payload], lists=True)",
         "()",
         ["test_cancelled_schedule_stays_cancelled_when_an_argument_gains_a_field"],
     ),

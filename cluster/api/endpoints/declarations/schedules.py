@@ -95,8 +95,10 @@ async def declare_schedules(
         await services.time_slice.begin()
         steps += reconciler.plan_undeclared(module)
     results = [await reconciler.apply(step) for step in steps]
-    if body.submit:
-        for index, declared in enumerate(body.jobs):
+    for index, declared in enumerate(body.jobs):
+        if body.dry_run:
+            results[index] = reconciler.with_fingerprints(results[index], declared.job.queue)
+        if body.submit:
             results[index] = reconciler.with_job(results[index], declared.job.queue)
     return messages.SchedulesDeclared(results)
 

@@ -156,6 +156,14 @@ class CodeReconciler:
         # A submit goes on to create its own job. No worker declares one beside it.
         return _leave(name, "refused" if self._body.submit else "submitted", standing_in, detail)
 
+    def with_fingerprints(self, result: DeclarationResult, queue: str) -> DeclarationResult:
+        """Add the stored fingerprints. They hash sensitive arguments, so only workers get them."""
+        if not self._call.may(permissions.WORK):
+            return result
+        known = self._state.declarations.get(result.name)
+        stored = (known.fingerprint, *known.superseded) if known and known.queue == queue else ()
+        return msgspec.structs.replace(result, fingerprints=stored)
+
     def with_job(self, result: DeclarationResult, queue: str) -> DeclarationResult:
         """Add the job that a submit to `queue` returns, if it has one."""
         job = self._call.named_job(result.name)  # also if another request has just created it
