@@ -35,7 +35,7 @@ MOVED = {
     "durable.job_waits": "durable.methods.job_waits",
     "durable.names": "durable.record.names",
     "durable.new_changes": "durable.methods.new_changes",
-    "durable.order": "durable.replay.order",
+    "durable.order": "durable.replay.recorded_order",
     "durable.patches": "durable.methods.patches",
     "durable.performer": "durable.methods.call_runner",
     "durable.raised": "durable.record.raised",

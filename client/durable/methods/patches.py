@@ -5,7 +5,7 @@
 
 An answer is queued at once, so it is stored before any call that begins later. If the table has a
 call that the replay has yet to make, and no answer, then code without the patch has passed here.
-Outcomes are replayed in their recorded order (see `order`), so this holds across async branches,
+Outcomes are replayed in order (see `recorded_order`), so this holds across async branches,
 unless one waits outside a durable call and lags behind. That does not matter to a branch that has
 got further than in any earlier run. Any other is warned about if no stored call of its own follows.
 An answer never waits and bypasses the sequencer, so adding or removing a patch changes no race.

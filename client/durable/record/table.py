@@ -45,7 +45,7 @@ from timeball.client.messages import (
 log = logging.getLogger("timeball.worker")
 
 ORDER = "$order"
-"""Starts the names of the facts of `order`."""
+"""Starts the names of the facts of `recorded_order`."""
 PATCH = "$patch-"
 """Starts the names of the facts of `patches`."""
 _MAX_UNSTORED = 256

@@ -3,7 +3,7 @@
 An outcome is *released* to the task when that has finished reacting to the previous one. So a race
 has one winner, and a branch gets as far as it had before another cancels it. The order is:
 
-    1. outcomes that precede the record (see `order`), by the cluster's time and in groups
+    1. outcomes that precede the record (see `recorded_order`), by the cluster's time and in groups
     2. recorded outcomes, in their order
     3. the others, by the cluster's time; they are added to the record
 
@@ -25,7 +25,7 @@ from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import Interruptions
-from timeball.client.durable.replay.order import RecordedOrder
+from timeball.client.durable.replay.recorded_order import RecordedOrder
 from timeball.client.handlers.context import ExecutionContext, post
 
 _QUIET_CHECKS = 4

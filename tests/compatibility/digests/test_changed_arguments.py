@@ -18,7 +18,7 @@ from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
 from timeball.client.values import record_defaults
 from timeball.client.values.value_types import encode_message
-from timeball.cluster.api.writes.declarations.code import CodeReconciler
+from timeball.cluster.api.writes.declarations.code_reconciler import CodeReconciler
 
 OLD = [("parcel_id", int), ("carrier", str, "post")]
 NEW = [OLD[0], ("gift_note", str, ""), OLD[1], ("weight", float, 1.5)]

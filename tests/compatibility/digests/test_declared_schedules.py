@@ -12,7 +12,7 @@ from timeball.client import Worker
 from timeball.client.tasks.periodic import PeriodicTasks
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.encoding.codec import LARGE_BODY_BYTES
-from timeball.cluster.api.writes.declarations import code
+from timeball.cluster.api.writes.declarations import code_reconciler
 
 FINGERPRINTS = {
     "0.4.0-0.14.0": "bee5e06a572bb4f2 b3de6734210def3a 43175b11f9012d26 9cbb63289ccac2c0",
@@ -32,8 +32,10 @@ async def cluster():
 @pytest.fixture
 def older_node(monkeypatch):
     """A node before 0.17.0 compares fingerprints as text, and does not list them."""
-    monkeypatch.setattr(code, "job_fingerprints", lambda *_: ())
-    monkeypatch.setattr(code.CodeReconciler, "with_fingerprints", lambda _, result, _queue: result)
+    monkeypatch.setattr(code_reconciler, "job_fingerprints", lambda *_: ())
+    monkeypatch.setattr(
+        code_reconciler.CodeReconciler, "with_fingerprints", lambda _, result, _queue: result
+    )
 
 
 async def declare_as(release, client, others=()):

@@ -205,7 +205,7 @@ RULES = (
     Mutant(
         "race-is-not-recorded",
         "The order in which a task has seen its outcomes is stored before its next effect.",
-        "client/durable/replay/order.py::RecordedOrder.add",
+        "client/durable/replay/recorded_order.py::RecordedOrder.add",
         "self._unstored.append([name, after])",
         "pass",
         ["test_a_message_that_was_stored_first_but_seen_second_stays_second"],
@@ -213,7 +213,7 @@ RULES = (
     Mutant(
         "race-trusts-a-repeated-write",
         "The table's order does not stand for a value that has overtaken a repeated write.",
-        "client/durable/replay/order.py::RecordedOrder.add",
+        "client/durable/replay/recorded_order.py::RecordedOrder.add",
         " or name in self._table.unordered",
         "",
         ["test_a_value_whose_acknowledgement_was_lost_stays_behind_a_later_one"],

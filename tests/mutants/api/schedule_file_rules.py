@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-RECONCILER = "cluster/api/writes/declarations/reconcile.py::Reconciler"
+RECONCILER = "cluster/api/writes/declarations/reconciler.py::Reconciler"
 RULES_OF_OWNERS = "client/definitions/schedule_rules.py"
 COMMAND = "client/runners/job_command.py"
 

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-RECONCILE = "cluster/api/writes/declarations/code.py::CodeReconciler"
+RECONCILE = "cluster/api/writes/declarations/code_reconciler.py::CodeReconciler"
 OLD_WORKER = "test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does"
 QUEUES = "cluster/api/endpoints/declarations/queues.py"
 
@@ -18,7 +18,7 @@ RULES = (
     Mutant(
         "dry-run-shows-fingerprints-to-all",
         "Only workers get the hashes of declared arguments.",
-        "cluster/api/writes/declarations/code.py::CodeReconciler.with_fingerprints",
+        "cluster/api/writes/declarations/code_reconciler.py::CodeReconciler.with_fingerprints",
         "not self._call.may(permissions.WORK)",
         "False",
         ["test_dry_run_lists_fingerprints_only_to_workers_of_the_queue"],
@@ -42,7 +42,7 @@ RULES = (
     Mutant(
         "declared-job-of-older-worker-is-new",
         "A worker of another release changes no schedule.",
-        "cluster/api/writes/declarations/code.py::_with_stored_fingerprint",
+        "cluster/api/writes/declarations/code_reconciler.py::_with_stored_fingerprint",
         "if stored in equivalent:",
         "if False:",
         ["test_node_treats_the_fingerprints_of_all_releases_as_equal"],

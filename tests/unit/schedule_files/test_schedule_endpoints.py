@@ -11,7 +11,7 @@ from timeball.client import Cron, Every, Overloaded, messages
 from timeball.client.compatibility import older_servers
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.api.endpoints import schedules
-from timeball.cluster.api.writes.declarations import reconcile
+from timeball.cluster.api.writes.declarations import reconciler
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes import listings
 
@@ -162,10 +162,10 @@ def hourly_jobs(names):
 
 
 def test_prune_reads_little_more_than_the_page_that_it_removes(cluster, monkeypatch):
-    client, read, result_for = cluster.client(), [], reconcile.result_for
+    client, read, result_for = cluster.client(), [], reconciler.result_for
     client.apply_schedules(hourly_jobs("abcdefghijk"))
     monkeypatch.setattr(messages, "MAX_BATCH", 2)
-    monkeypatch.setattr(reconcile, "result_for", lambda *a: read.append(a[0]) or result_for(*a))
+    monkeypatch.setattr(reconciler, "result_for", lambda *a: read.append(a[0]) or result_for(*a))
     request = messages.ScheduleApply(hourly_jobs("a").jobs, messages.Prune("ops", keep=("c",)))
     response = client.apply_schedules(request)
     assert ([job.name for job in response.removed], response.cursor) == (["b", "d"], "d")

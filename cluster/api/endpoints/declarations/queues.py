@@ -1,4 +1,4 @@
-"""Reconciles the queues and named limits that code declares, by the rules for jobs (see `code`).
+"""Reconciles the queues and named limits that code declares, by the rules of `code_reconciler`.
 
 Another app's declaration withstands a different one for as long as it is held.
 """

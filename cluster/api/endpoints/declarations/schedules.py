@@ -11,8 +11,8 @@ from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.parsing.job_changes import require_name_prefix
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
-from timeball.cluster.api.writes.declarations.code import CodeReconciler, Step
-from timeball.cluster.api.writes.declarations.reconcile import Reconciler
+from timeball.cluster.api.writes.declarations.code_reconciler import CodeReconciler, Step
+from timeball.cluster.api.writes.declarations.reconciler import Reconciler
 from timeball.cluster.api.writes.declarations.unapplied import reports_unapplied
 from timeball.cluster.state.schema import feature_levels
 

@@ -1,4 +1,4 @@
-"""Reconciles the tasks that code declares, by the rules for jobs (see `code`).
+"""Reconciles the tasks that code declares, by the rules of `code_reconciler`.
 
 A declaration belongs to a queue and a name. That of an app's task moves with it to another queue.
 """

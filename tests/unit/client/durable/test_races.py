@@ -17,7 +17,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.durable.replay import order
+from timeball.client.durable.replay import recorded_order
 
 SECOND = timedelta(seconds=1)
 
@@ -292,7 +292,7 @@ async def test_a_large_table_keeps_its_order_in_few_checkpoints(monkeypatch):
             seen = [await each for each in asyncio.as_completed(map(steps, range(20)))]
         return seen, sum(name.startswith("$order-") for name in run.durable._table.stored) <= 1
 
-    monkeypatch.setattr(order, "MAX_CHECKPOINTS", 100)
+    monkeypatch.setattr(recorded_order, "MAX_CHECKPOINTS", 100)
     assert await in_every_run(race) == ([str(n) for n in reversed(range(20))], True)
 
 
@@ -311,7 +311,7 @@ async def test_a_table_without_an_order_replays_by_the_time_of_the_cluster(monke
         await run.sleep("second pause", HOUR)
 
     with monkeypatch.context() as earlier:
-        earlier.setattr(order.RecordedOrder, "begin", lambda *_: None)
+        earlier.setattr(recorded_order.RecordedOrder, "begin", lambda *_: None)
         async with started(body) as execution:
             await execution.cluster.advance(minutes=1)
             earlier.undo()

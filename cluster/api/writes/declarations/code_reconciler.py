@@ -28,7 +28,7 @@ from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.schedules import describe_timetable, render_fires
-from timeball.cluster.api.writes.declarations.reconcile import (
+from timeball.cluster.api.writes.declarations.reconciler import (
     Reconciler,
     owner_of,
     recurring_jobs,

@@ -1,7 +1,7 @@
 """Makes named recurring jobs match their definitions in schedule files, crontabs and code.
 
 A job's owner is in its `managed-by:` tag. An owner changes and removes only its own jobs, and may
-adopt one without an owner. `code.py` adds the rules for the overlapping workers of a deploy.
+adopt one without an owner. `code_reconciler` adds the rules for workers that overlap in a deploy.
 """
 
 from __future__ import annotations
