@@ -24,7 +24,6 @@ from timeball.client.messages import MAX_STORED_BYTES
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.values import surrogates
 from timeball.client.values.annotations import signature_of
-from timeball.client.values.canonical import canonical
 from timeball.client.values.plain import (
     CODEC_HINT,
     apply_hints,
@@ -112,11 +111,8 @@ class Parameters:
         sent: Mapping[str, Any],
         later: frozenset[str] = frozenset(),
         max_bytes: float = MAX_STORED_BYTES,
-        compared: Sequence[str] = (),
     ) -> tuple[dict[str, Any], list[TypeHint]]:
         """Return arguments as they travel, and their type hints. `later` names those left out.
-
-        The arguments that the paths in `compared` begin with travel in their canonical form.
 
         Raises `InvalidRequest`, naming the argument, for a value that its annotation forbids or
         that would not arrive as it is.
@@ -143,9 +139,6 @@ class Parameters:
                 self._convert(self._with_own_types(sent, plain, typed), kind)
         except Altered as altered:
             raise InvalidRequest.at(*self._masked(altered, plain)) from None
-        for path in compared:
-            if (name := path.partition(".")[0]) in plain:
-                plain[name] = canonical(plain[name], decoded[name], self.type_of(name).decode)
         return plain, hints
 
     def _with_own_types(

@@ -415,8 +415,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         is_plain = not self.sensitive and "debounce" not in self.options
         if is_plain and (simple := self._simple.encode(args, kwargs)) is not None:
             return Envelope(self.name, simple, {**self.headers})
-        per = debounce.paths if (debounce := self.options.get("debounce")) else ()
-        plain, types = self._parameters.encode(self._bind(args, kwargs), compared=per)
+        plain, types = self._parameters.encode(self._bind(args, kwargs))
         return Envelope(self.name, plain, {**self.headers}, types, self._marks(plain))
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

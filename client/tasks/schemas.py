@@ -48,6 +48,11 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
     public = [path for path in paths if path[0] not in parameters.sensitive]
     needed = {id(part) for path in public for part in _along(schema, schema, path, set())}
     _make_publishable(schema, needed)
+    keyed = {id(part) for path in paths for part in _along(schema, schema, path, set())}
+    for name in parameters.sensitive:
+        for part in _along(schema, schema, [name], set()):
+            if id(part) not in keyed:
+                part.pop("default", None)  # also a number may be a secret here
     for name, own in schema["properties"].items():
         default, is_secret = named[name].default, name in parameters.sensitive
         is_compared = any(path[0] == name for path in paths)
@@ -59,8 +64,7 @@ def schema_of(parameters: Parameters, compared: Collection[str]) -> Schema:
         elif is_compared or (is_harmless and not is_secret):
             with suppress(InvalidRequest):  # a caller could not pass it either, such as a sentinel
                 others = frozenset(named.keys() - {name})
-                plain, _ = parameters.encode({name: default}, others, compared=[name])
-                own["default"] = plain[name]
+                own["default"] = parameters.encode({name: default}, others)[0][name]
     return schema
 
 

@@ -50,6 +50,7 @@ _COLLECTIONS: dict[Any, type] = {
     frozenset: frozenset,
     tuple: tuple,
 }
+_BOUNDS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length")
 _NOT_DATA = (abc.Callable, abc.Iterator, abc.Generator, type)
 """Pydantic accepts these annotations, but could not serialise their values."""
 
@@ -322,13 +323,24 @@ def _unordered(plain: Any) -> str:
 def _msgspec_decodes(kind: Any) -> bool:
     if any(is_alias(part) and part in parts(expand(part)) for part in parts(kind)):
         return False  # it would recurse without end
-    if codecs.hidden and _has_hidden_codec(kind):
+    if (codecs.hidden and _has_hidden_codec(kind)) or any(map(_crashes_msgspec, parts(kind))):
         return False
     try:
         msgspec.json.Decoder(kind)
         return not any(map(_is_unsupported, _msgspec_parts(kind)))
     except (TypeError, NotImplementedError):
         return False
+
+
+def _crashes_msgspec(kind: Any) -> bool:
+    """msgspec 0.23 ends the process on a union of a fixed tuple and a type with a bound."""
+    choices, metadata = members(kind), list[Any]()
+    for each in choices:
+        if get_origin(each) is Annotated:
+            choices.extend(members(get_args(each)[0]))
+            metadata += [x for x in get_args(each)[1:] if isinstance(x, msgspec.Meta)]
+    has_bound = any(getattr(meta, name) is not None for meta in metadata for name in _BOUNDS)
+    return has_bound and any(get_origin(x) is tuple and ... not in get_args(x) for x in choices)
 
 
 def _has_hidden_codec(kind: Any) -> bool:

@@ -83,7 +83,8 @@ def to_scalar(cls: Any, value: Any) -> Any:
         if not isinstance(value, dict | list | None):
             scalar = concrete_class(cls)(value)
             # numpy would make 1.9 the integer 1, and "false" true.
-            if scalar.dtype.kind not in "biu" or scalar.item() == value:
+            is_parsed = scalar.dtype.kind in "iu" and isinstance(value, str)
+            if scalar.dtype.kind not in "biu" or is_parsed or scalar.item() == value:
                 return scalar
     raise ValueError(f"expected a value that fits {cls.__name__}")
 

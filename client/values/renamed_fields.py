@@ -56,7 +56,7 @@ class FieldCheck:
             pairs = zip(plain, value, strict=False) if isinstance(value, _COLLECTIONS) else ()
         elif type(plain) is not dict:
             return
-        elif (names := stored_names(type(value))) is not None:  # type: ignore[arg-type]
+        elif (names := _stored_names(type(value))) is not None:  # type: ignore[arg-type]
             if not plain.keys() <= names.keys():
                 kept = _other_stored_names(value)
                 given = {names[key] for key in plain if key in names}
@@ -88,7 +88,7 @@ class FieldCheck:
 
 
 @functools.lru_cache(maxsize=1_024)
-def stored_names(kind: type) -> dict[str, str] | None:
+def _stored_names(kind: type) -> dict[str, str] | None:
     """Return a record's attributes by the names that they may be stored under; else None."""
     if pydantic_models.is_model_class(kind):
         return {

@@ -31,18 +31,18 @@ def sort_sets(value: Any, plain: Any, hints: Sequence[Sequence[Any]], depth: int
     if (
         type(plain) is list
         and isinstance(value, set | frozenset)
-        and not _has_fixed_hash(value)
+        and not has_fixed_hash(value)
         and not any(len(hint) > depth and type(hint[depth]) is int for hint in hints)
     ):
         plain.sort(key=repr)
 
 
-def _has_fixed_hash(value: Any) -> bool:
+def has_fixed_hash(value: Any) -> bool:
     """A set of such values has one order anyway, on which stored digests depend."""
     if isinstance(value, tuple | set | frozenset):
-        return all(map(_has_fixed_hash, value))
+        return all(map(has_fixed_hash, value))
     if (fields := fields_of_record(value)) is not None:
-        return all(map(_has_fixed_hash, fields.values()))
+        return all(map(has_fixed_hash, fields.values()))
     if isinstance(value, datetime):
         return value.tzinfo is not None
     return isinstance(value, Number | UUID | timedelta)

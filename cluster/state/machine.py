@@ -60,7 +60,7 @@ from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import bounds, feature_levels, operations
-from timeball.cluster.state.schema.definitions import NewJob
+from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -349,6 +349,10 @@ class StateMachine(StateReader):
         """Return whether a different request holds this job's idempotency key."""
         holder = jobs.holder_of_key(self._store, new) if new.idempotency_key else None
         return holder is not None and holder.fingerprint != short_fingerprint(new.fingerprint)
+
+    def has_debounced(self, queue: str, options: Options) -> bool:
+        """Return whether an unfinished job has the debounce key of these options."""
+        return self._store.debounced.has_line(queue, options)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""

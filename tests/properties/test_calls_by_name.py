@@ -54,8 +54,15 @@ class Example:
 
     def __init__(self, nodes, client, task, counts):
         self.nodes, self.client, self.task, self.counts = nodes, client, task, counts
+        self.job_ids = set()
+
+    async def cancel_jobs(self):
+        """Otherwise a call would join the debounced job that has its spelling."""
+        while self.job_ids:
+            await self.client.cancel(self.job_ids.pop())
 
     def stored(self, job_id):
+        self.job_ids.add(job_id)
         job = self.nodes.nodes["a"].group.state.job(int(job_id))
         return envelope_of(msgspec.msgpack.decode(job.payload)), job.options
 
@@ -81,22 +88,21 @@ class Example:
             return
         call, options = sent
         value, reply = self.received(call.args), await self.by_name(call.args)
-        if reply.status == 400 and "limit" in reply.body["detail"]:
-            # Python has passed 3 for a float, say. The float itself is no key for either side.
-            assert await self.enqueue(lambda: value) is None, (call, reply.body)
-            return
         assert reply.status != 400, (call.args, reply.body["detail"])
         named_call, named_options = self.stored(reply.body["job_id"])
         assert_same(value, self.received(named_call.args))
         if not any(hint[0].startswith("as:") for hint in call.types):  # JSON names no union member
             assert named_options.debounce == options.debounce, (call, named_call)
-        await self.check_options(value, named_call, named_options)
+        await self.cancel_jobs()
+        named_call, named_options = self.stored((await self.by_name(call.args)).body["job_id"])
+        await self.check_options(self.received(named_call.args), named_call, named_options)
         self.counts["sent"] += 1
 
     async def check_options(self, value, call, options):
         if (sent := await self.enqueue(lambda: value)) is not None:
             assert sent[1] == options, (call, sent[0], options.batch, sent[1].batch)
             self.counts["compared"] += 1
+        await self.cancel_jobs()
 
     async def check_written(self, written):
         """What is accepted runs, and gets the options that `enqueue` gives to its value."""

@@ -12,7 +12,7 @@ from decimal import Decimal
 from ipaddress import IPv6Address
 from pathlib import Path
 from random import Random
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -193,9 +193,6 @@ class Types:
         both = self.draw(depth, in_model), other or self.draw(depth, in_model)
         if any(x in alternatives(both[1].kind) for x in alternatives(both[0].kind)):
             return both[0]  # msgspec would merge the constraints of two members of one class
-        classes = [get_origin(x) or x for each in both for x in alternatives(each.kind)]
-        if tuple in classes and bytes in classes:
-            return both[0]  # msgspec 0.23 crashes on this union if the bytes have a constraint
         return Drawn(
             Union[both[0].kind, both[1].kind],  # noqa: UP007 (not every annotation has `|`)
             lambda: self.random.choice(both).value(),
@@ -245,7 +242,8 @@ _adapter = functools.cache(pydantic.TypeAdapter)
 def _record_class(style: str, name: str, first: Any, second: Any, default: Any) -> Any:
     fields = [("one", first), ("the_other", second, default)]
     if style == "dataclass":
-        return dataclasses.make_dataclass(name, fields)
+        # Without slots, a decoded instance lacks its defaults, which a constructed one sends.
+        return dataclasses.make_dataclass(name, fields, slots=True)
     if style == "struct":
         return msgspec.defstruct(name, fields, rename="camel", tag="t", omit_defaults=True)
     if style == "row":

@@ -6,7 +6,8 @@ Workers write it and nodes read it. Other validators ignore it, and so accept mo
 from __future__ import annotations
 
 from collections.abc import Iterator
-from enum import Flag
+from enum import Enum, Flag
+from numbers import Number
 from typing import Any
 
 import msgspec
@@ -35,12 +36,16 @@ class PythonFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Whether `enqueue` spells the value as msgspec does, although `core` parses it."""
     names: list[str] = []
     """The names of the values in `enum`, if they are the members of an `Enum`."""
+    is_hashed_by_name: bool = False
+    """Whether it is an `Enum` whose members are no numbers, so that `enqueue` sorts their sets."""
     keys: Schema | None = None
     """The schema of a dict's keys before they become strings."""
     attributes: dict[str, str | int] = {}
     """The name or position under which an attribute of a record travels, if not its own name."""
     aliases: dict[str, str] = {}
     """The properties that are another name of a field, each with that field."""
+    omitted: list[str] = []
+    """The properties that `enqueue` omits if they have their defaults."""
     is_smart: bool = False
     """Whether a union chooses its member as in Pydantic's smart mode."""
     has_validator: bool = False
@@ -53,7 +58,13 @@ def with_facts(schema: Schema, **facts: Any) -> Schema:
     return schema | {KEYWORD: stated} if stated else schema
 
 
-def flag_schema(cls: type[Flag]) -> Schema:
+def enum_schema(cls: type[Enum], listed: Schema) -> Schema:
+    """Describe an enum. `listed` is the schema that lists its members."""
+    schema = _flag_schema(cls) if issubclass(cls, Flag) else listed
+    return with_facts(schema, is_hashed_by_name=not issubclass(cls, Number | str))
+
+
+def _flag_schema(cls: type[Flag]) -> Schema:
     """Describe every combination of flags, where msgspec and Pydantic list only the members."""
     mask = 0
     for member in cls.__members__.values():

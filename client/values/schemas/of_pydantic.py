@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from enum import Flag
 from typing import Any
 
 from pydantic.json_schema import GenerateJsonSchema
@@ -13,7 +12,7 @@ from timeball.client.values.schemas.keyword import (
     EMPTY_FACTORIES,
     KEYWORD,
     Schema,
-    flag_schema,
+    enum_schema,
     with_facts,
 )
 
@@ -152,9 +151,8 @@ class PydanticSchemas(GenerateJsonSchema):
         return with_facts(described, aliases=aliases)
 
     def enum_schema(self, schema: Any) -> Schema:
-        if issubclass(schema["cls"], Flag):
-            return flag_schema(schema["cls"])
-        return with_facts(super().enum_schema(schema), names=list(schema["cls"].__members__))
+        listed = with_facts(super().enum_schema(schema), names=list(schema["cls"].__members__))
+        return enum_schema(schema["cls"], listed)
 
     def tagged_union_schema(self, schema: Any) -> Schema:
         """The tag is required even if it has a default. A function may choose among equals."""
@@ -167,6 +165,9 @@ class PydanticSchemas(GenerateJsonSchema):
     def get_default_value(self, schema: Any) -> Any:
         if (factory := schema.get("default_factory")) in EMPTY_FACTORIES:
             return factory()
+        inner = schema["schema"].get("schema", schema["schema"])  # also that of `float | None`
+        if inner["type"] == "float" and type(schema.get("default")) is int:
+            return float(schema["default"])  # as Pydantic sends it
         return {} if is_model_class(factory) else super().get_default_value(schema)
 
     def field_title_should_be_set(self, schema: Any) -> bool:  # noqa: ARG002

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import Enum
 from pathlib import PurePath, PureWindowsPath
 from types import NoneType
 from typing import Annotated, Any, Final, NamedTuple, NotRequired, Required, get_args, get_origin
@@ -34,7 +34,7 @@ from timeball.client.values.schemas.keyword import (
     EMPTY_FACTORIES,
     KEYWORD,
     Schema,
-    flag_schema,
+    enum_schema,
     with_facts,
 )
 from timeball.client.values.value_types import ValueType, value_type
@@ -171,12 +171,17 @@ class TypeSchemas:
         if issubclass(cls, tuple) or (config and config.array_like):
             places = {each.attribute: list(properties).index(each.name) for each in fields}
             schema = _positions(list(properties.values()), len(required))
+            if config and not config.forbid_unknown_fields:
+                del schema["maxItems"]
             return with_facts(schema, attributes=places)
         schema = {"type": "object", "properties": properties, "required": required}
         if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):  # else it has defaults
             schema["description"] = " ".join(cls.__doc__.split())
         if config and config.forbid_unknown_fields:
             schema["additionalProperties"] = False
+        if config and config.omit_defaults:
+            omitted = [x.name for x in fields if x.factory in (NODEFAULT, list, set, dict)]
+            schema = with_facts(schema, omitted=omitted)
         renamed = {each.attribute: each.name for each in fields if each.attribute != each.name}
         return with_facts(schema, attributes=renamed)
 
@@ -262,10 +267,9 @@ def _single_value(kind: Any) -> Schema:
         return with_facts(msgspec.json.schema(cls) | more, type=parser)
     if numpy_values.is_scalar_class(cls):
         return _numpy_scalar(cls)
-    if isinstance(cls, type) and issubclass(cls, Flag):
-        return flag_schema(cls)
     if isinstance(cls, type) and issubclass(cls, Enum):
-        return with_facts({"enum": [x.value for x in cls]}, names=[x.name for x in cls])
+        listed = with_facts({"enum": [x.value for x in cls]}, names=[x.name for x in cls])
+        return enum_schema(cls, listed)
     if cls is ZoneInfo:
         return with_facts({"type": "string"}, type="zoneinfo")
     if isinstance(cls, type) and issubclass(cls, PurePath | str):

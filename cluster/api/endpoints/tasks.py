@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from contextlib import suppress
+from typing import Any
 
 from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
@@ -35,6 +36,7 @@ from timeball.cluster.api.encoding.handler_results import (
 )
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
+from timeball.cluster.api.parsing.job_options import parse_debounce
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.task_calls import job_of_call
 from timeball.cluster.services.node import all_results
@@ -109,7 +111,7 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
         job, parser.debounced, warnings = job_of_call(task, body, key, as_written=as_written)
         if call.scope is not None:
             job = call.scope.confine(job, "", key)
-        return parser.build(job, ""), warnings
+        return _joining_same_spelling(call, parser.build(job, ""), job, body.args), warnings
 
     parsed, warnings = parse(as_written=False)
     if services.state.reuses_key(parsed.job):
@@ -143,6 +145,26 @@ async def preview_task(call: ApiCall) -> messages.TaskJobPreview:
     task = _find(call, call.request.parameters["task"], body.queue)
     job, _, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
     return messages.TaskJobPreview(to_builtins(job), warnings)
+
+
+def _joining_same_spelling(
+    call: ApiCall, parsed: ParsedJob, job: messages.NewJob, written: dict[str, Any] | None
+) -> ParsedJob:
+    """Use the debounce key of the `written` arguments, if an unfinished job has that key.
+
+    Older nodes compared every call as written, and `enqueue` sends 3 for a float as 3.
+    """
+    if job.debounce is not None and parsed.job.options is not None and written:
+        with suppress(InvalidRequest):  # they omit a field that the debounce compares
+            payload = {"args": job.payload["args"] | written}
+            debounce = parse_debounce(job, payload, job.payload["task"], "")
+            options = replace(parsed.job.options, debounce=debounce)
+            if call.services.state.has_debounced(job.queue, options):
+                joining = replace(parsed.job, options=options)
+                return ParsedJob(
+                    joining, parsed.weight, parsed.recurs, parsed.over, parsed.warnings
+                )
+    return parsed
 
 
 def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:

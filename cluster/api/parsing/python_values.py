@@ -10,7 +10,7 @@ import signal
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
@@ -79,6 +79,12 @@ class Budget:
         if self._steps > _UNTIMED_STEPS and time.thread_time() > self._end_s:
             _give_up()
 
+    def each(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Yield the items for a set, which takes quadratic time if their hashes are equal."""
+        for item in items:
+            self.spend(1)
+            yield item
+
     def matches(self, pattern: re.Pattern[str], text: str) -> bool:
         """Only a signal interrupts `re`. A node is in the main thread, except in a user's test."""
         self.spend(20)
@@ -139,6 +145,8 @@ class ValueParser:
         is_nested = any(isinstance(each, dict) for each in core.values())
         if is_nested or core.get("multiple_of") == 0:
             raise ValueError("`core` does not describe a single value")
+        if "pattern" in core and "python-re" in (x.get("regex_engine") for x in (core, config)):
+            raise ValueError("only a pattern in `constraints` can be interrupted")
         validator = pydantic_core.SchemaValidator(core, config)
         if facts.type:
             self._check = validator.validate_python

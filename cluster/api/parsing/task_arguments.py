@@ -21,7 +21,6 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import SMALL_VALUE_BYTES, FieldError, clip, is_reference
-from timeball.client.values.canonical import in_set_order
 from timeball.client.values.pydantic_models import TAG
 from timeball.client.values.rewriting import Altered
 from timeball.client.values.schemas.keyword import (
@@ -31,10 +30,11 @@ from timeball.client.values.schemas.keyword import (
     Schema,
     subschemas,
 )
+from timeball.client.values.set_order import has_fixed_hash
 from timeball.cluster.api.parsing.python_values import Budget, OutOfSteps, parser_for
 
 if TYPE_CHECKING:
-    from jsonschema_rs import Validator
+    from jsonschema_rs import ValidationError, Validator
 
 _MAX_ERRORS = 10
 _MAX_EXACT_FLOAT = 2**53
@@ -53,6 +53,8 @@ class Reading(enum.Enum):
     """All that `enqueue` sends: records also get their defaults, and lose unknown fields."""
     KEYS = enum.auto()
     """Like `DEBOUNCE`, with Python's values and attributes, which limits and batches read."""
+    HASH = enum.auto()
+    """A value with the hash of Python's, on which the order of a set depends."""
 
 
 class ArgumentSchema:
@@ -62,13 +64,15 @@ class ArgumentSchema:
         """Raises ValueError for an invalid schema, or one that refers to another document."""
         self._root: _Part | None = None
         self._parts: dict[str, _Part] = {}
-        self._schema = schema = copy.deepcopy(schema)
+        self._definitions: dict[str, Schema] = {}
+        schema = copy.deepcopy(schema)
         if KEYWORD in schema:
             try:
                 _remove_parser_checks(schema)
                 defined = schema.get("$defs", {}).items()
                 self._parts = {f"#/$defs/{name}": _Part(self, each) for name, each in defined}
                 self._root = _Part(self, schema)
+                self._definitions = _with_quiet_unions(schema).get("$defs", {})
             except Exception as error:  # noqa: BLE001 (any program may have declared it)
                 raise ValueError(f"{KEYWORD}: {error}") from None
         self._validator = self.validator_of(schema)
@@ -80,8 +84,9 @@ class ArgumentSchema:
         """Compile the standard keywords of the schema, or of a part of it."""
         import jsonschema_rs  # a node that serves only Python saves its memory
 
+        whole = {"$defs": self._definitions} | (_with_quiet_unions(part) if self._root else part)
         return jsonschema_rs.validator_for(
-            {"$defs": self._schema.get("$defs", {})} | part,
+            whole,
             formats=_FORMATS,
             validate_formats=self._root is None,
             mask="the value",  # which may be sensitive
@@ -109,7 +114,7 @@ class ArgumentSchema:
         )
         wrong = list(islice((x for x in found if not is_reference(args.get(x[0]))), _MAX_ERRORS))
         others = {name: value for name, value in args.items() if name not in dict(wrong)}
-        errors = [_field_error(error.instance_path, error.message) for _, error in wrong]
+        errors = [_field_error(error.instance_path, _message(error)) for _, error in wrong]
         return self._read(others, Reading.PAYLOAD, errors)
 
     def completed(
@@ -121,7 +126,8 @@ class ArgumentSchema:
         for name in (each for each in names if each in self._defaults and each not in args):
             default = self._defaults[name]
             if self._root is None or self._root.field(name).fits(default):
-                found |= self._read({name: default}, reading)
+                sent = {name: default}  # as `enqueue` sends it
+                found |= self._read(sent, reading) if reading is Reading.KEYS else sent
             elif reading is Reading.KEYS:  # `enqueue` cannot send it, but a limit reads it
                 found[name] = default
         return found
@@ -206,6 +212,8 @@ class _Part:
             return target.read(value, reading, budget)
         if self._members and not self._parser:
             return self._member_for(value, reading, budget).read(value, reading, budget)
+        if self._facts.is_hashed_by_name and reading is Reading.HASH:
+            return str(value)
         if self._enum and reading is Reading.KEYS:
             return next((each for each in self._enum if each.value == value), value)
         if type(value) is dict and TAG in self._fields and reading is Reading.KEYS:
@@ -220,7 +228,9 @@ class _Part:
         if isinstance(value, int | float) and self._type in ("integer", "number", "boolean"):
             number = _SCALARS[self._type](value)  # JSON Schema does not tell 2 from 2.0
             is_rounded = type(value) is float and abs(value) > _MAX_EXACT_FLOAT
-            if number != value or (is_rounded and self._type == "integer"):
+            # JavaScript writes a large float as its shortest digits, followed by zeros.
+            is_same = number == value or (type(number) is float and Decimal(str(number)) == value)
+            if not is_same or (is_rounded and self._type == "integer"):
                 raise Altered("the value has more digits than a float can hold")
             value = number
         elif type(value) in (int, float) and self._choices:
@@ -240,12 +250,13 @@ class _Part:
             self._content.accepted(msgspec.json.decode(value), budget)
         if type(value) is bytes and len(value) > SMALL_VALUE_BYTES:  # as `to_plain` sends them
             return value
-        return parsed if reading is Reading.KEYS and isinstance(parsed, _KEY_VALUES) else sent
+        is_key = reading is Reading.KEYS and isinstance(parsed, _KEY_VALUES)
+        return parsed if is_key or reading is Reading.HASH else sent
 
     def accepted(self, value: Any, budget: Budget) -> Any:
         """Like `read` for the payload, for a value that the first pass has not seen."""
         for error in self._validator.iter_errors(value):
-            raise Altered(error.message)
+            raise Altered(_message(error))
         return self.read(value, Reading.PAYLOAD, budget)
 
     def _member_for(self, value: Any, reading: Reading, budget: Budget) -> _Part:
@@ -283,9 +294,12 @@ class _Part:
             raise error.within(step) from None
 
     def _default(self, reading: Reading, budget: Budget) -> Any:
-        with suppress(Altered):  # Python does not validate a default either
-            return self.read(self._schema["default"], reading, budget)
-        return self._schema["default"]
+        """Python does not validate a default, and sends the default 1 of a float as 1."""
+        default = self._schema["default"]
+        with suppress(Altered):
+            read = self.read(default, reading, budget)
+            return default if reading is Reading.DEBOUNCE and read == default else read
+        return default
 
     def _array(self, items: list[Any], reading: Reading, budget: Budget) -> Any:
         others = self._others or self._anything
@@ -295,16 +309,27 @@ class _Part:
             items = [part._at(at, item, reading, budget) for at, (part, item) in parts]
         if reading is not Reading.PAYLOAD:
             omitted = takewhile(lambda x: "default" in x._schema, self._positions[len(items) :])
+            items = items[: len(self._positions)] if self._facts.attributes else items
             items = items + [each._default(reading, budget) for each in omitted]
         if self._schema.get("uniqueItems"):
             if reading is Reading.DEBOUNCE:
-                return in_set_order(items)
-            if reading is Reading.KEYS:
+                return others._in_set_order(items, budget)
+            if reading is not Reading.PAYLOAD:
                 with suppress(TypeError):  # they are records
-                    return frozenset(items)
+                    return frozenset(budget.each(items))
             elif len(set(map(_encode, items))) < len(items):
                 raise Altered("the value has two spellings of one item")
-        return _Row(items, self._facts.attributes) if reading is Reading.KEYS else items
+        is_python = reading in (Reading.KEYS, Reading.HASH)
+        return _Row(items, self._facts.attributes) if is_python else items
+
+    def _in_set_order(self, items: list[Any], budget: Budget) -> list[Any]:
+        """Return items of this schema in the order in which `enqueue` sends their set."""
+        values = tuple(self.read(each, Reading.HASH, budget) for each in items)
+        with suppress(TypeError):  # a signalling NaN has no hash
+            if has_fixed_hash(values):
+                sent = dict(zip(budget.each(values), items, strict=True))
+                return [sent[each] for each in set(budget.each(values))]
+        return sorted(items, key=repr)
 
     def _object(self, given: dict[str, Any], reading: Reading, budget: Budget) -> Any:
         budget.spend(3 + len(given) * (5 if self._keys else 1))
@@ -326,7 +351,12 @@ class _Part:
             elif "default" in field._schema:
                 record[name] = field._default(reading, budget)
         record |= read if self._others else {}
-        return _Record(record, self._facts.attributes) if reading is Reading.KEYS else record
+        if reading is Reading.DEBOUNCE:
+            defaults = {x: self.field(x)._schema.get("default", ...) for x in self._facts.omitted}
+            return _WithoutDefaults(record, defaults) if defaults else record
+        if reading is Reading.HASH:
+            return tuple(record.values())
+        return _Record(record, self._facts.attributes)
 
     def _key(self, text: str, budget: Budget) -> str:
         if self._keys is None:
@@ -353,6 +383,20 @@ class _Record(dict[str, Any]):
         return super().__getitem__(self._attributes.get(name, name))
 
 
+class _WithoutDefaults(dict[str, Any]):
+    """A record that omits the fields that have their defaults. A path still finds them."""
+
+    def __init__(self, fields: dict[str, Any], defaults: dict[str, Any]) -> None:
+        super().__init__({k: x for k, x in fields.items() if x != defaults.get(k, ...)})
+        self._fields = fields
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._fields
+
+    def __missing__(self, name: str) -> Any:
+        return self._fields[name]
+
+
 class _Row(tuple[Any, ...]):
     """An array, which has attributes if it is a record, such as a named tuple."""
 
@@ -369,6 +413,24 @@ def _remove_parser_checks(schema: Schema) -> None:
             schema.pop(name, None)
     for each in subschemas(schema):
         _remove_parser_checks(each)
+
+
+def _with_quiet_unions(schema: Schema) -> Schema:
+    """Return a copy whose unions do not collect the errors of their members.
+
+    In a recursive union, those double with each level of a value.
+    """
+    parts = [copy.deepcopy(schema)]
+    for part in parts:
+        parts.extend(subschemas(part))
+        if "anyOf" in part and "if" not in part:
+            part.update({"if": {"anyOf": part.pop("anyOf")}, "else": False})
+    return parts[0]
+
+
+def _message(error: ValidationError) -> str:
+    is_union = error.schema_path[-1:] == ["else"]
+    return "the value fits none of the types that are allowed" if is_union else error.message
 
 
 def _field_error(path: Collection[str | int], detail: str) -> FieldError:

@@ -70,7 +70,7 @@ def job_of_call(
     args, options = schema.checked(_arguments(body.args)), definition.options
     debounced = _debounced(schema, args, options.debounce.paths) if options.debounce else {}
     args |= {name: value for name, value in debounced.items() if name not in args}
-    values = _with_key_values(definition, schema, args)
+    values = _key_values(definition, schema, args, args | (body.args or {}))
     if options.batch is not None and definition.batch_per:
         options = replace(options, batch=replace(options.batch, key=_batch_key(definition, values)))
     try:
@@ -135,7 +135,7 @@ def keys_after_edit(state: StateMachine, job: Job, payload: Any) -> EditedKeys:
 
 def _declared_edit(
     state: StateMachine, queue: str, former: Any, payload: Any
-) -> tuple[TaskDefinition, dict[str, Any], dict[str, Any]]:
+) -> tuple[TaskDefinition, _KeyValues, _KeyValues]:
     """Return the task that both payloads call, and their arguments. All are empty if none is."""
     name = called_task(payload)
     tasks = state.declarations.tasks.named(name) if name == called_task(former) else {}
@@ -144,9 +144,9 @@ def _declared_edit(
         with suppress(ValueError, InvalidRequest):  # its schema is invalid, or they do not fit it
             definition, schema = _compiled(tasks[queue].definition)
             if isinstance(old, dict) and isinstance(new, dict) and not django_call(old):
-                old, new = (_with_key_values(definition, schema, each) for each in (old, new))
+                old, new = (_key_values(definition, schema, x, x) for x in (old, new))
                 return definition, old, new
-    return TaskDefinition(), {}, {}
+    return TaskDefinition(), _KeyValues({}, {}), _KeyValues({}, {})
 
 
 def _debounced(
@@ -163,11 +163,24 @@ def _debounced(
     return found
 
 
-def _with_key_values(
-    definition: TaskDefinition, schema: ArgumentSchema, args: dict[str, Any]
-) -> dict[str, Any]:
-    """Return the arguments, with those that limits and batches read as Python has them."""
-    return args | schema.completed(args, _key_paths(definition), Reading.KEYS)
+class _KeyValues(NamedTuple):
+    """The arguments that limits and batches read: as Python has them, and as the caller wrote."""
+
+    parsed: dict[str, Any]
+    written: dict[str, Any]
+
+
+def _key_values(
+    definition: TaskDefinition,
+    schema: ArgumentSchema,
+    args: dict[str, Any],
+    written: dict[str, Any],
+) -> _KeyValues:
+    paths = _key_paths(definition)
+    return _KeyValues(
+        args | schema.completed(args, paths, Reading.KEYS),
+        written | schema.as_written().completed(written, paths, Reading.KEYS),
+    )
 
 
 def _key_paths(definition: TaskDefinition) -> list[str]:
@@ -175,8 +188,8 @@ def _key_paths(definition: TaskDefinition) -> list[str]:
     return [*paths, *definition.batch_per]
 
 
-def _batch_key(definition: TaskDefinition, args: dict[str, Any]) -> str:
-    values = [_value_at(args, path) for path in definition.batch_per]
+def _batch_key(definition: TaskDefinition, args: _KeyValues) -> str:
+    values = [_value_at(args.parsed, path) for path in definition.batch_per]
     try:
         return messages.batch_key(values, bool(definition.sensitive))
     except TypeError as error:
@@ -202,10 +215,10 @@ def _value_at(value: Any, path: str) -> Any:
 
 
 def _uses(
-    definition: TaskDefinition, stated: tuple[LimitUse, ...], arguments: dict[str, Any]
+    definition: TaskDefinition, stated: tuple[LimitUse, ...], arguments: _KeyValues
 ) -> tuple[LimitUse, ...]:
     hidden = {limit.name for limit in definition.limits if limit.sensitive}
-    masker = Masker(definition.sensitive, arguments) if definition.sensitive else None
+    masker = Masker(definition.sensitive, arguments.parsed) if definition.sensitive else None
     given = [Limit(x.name, sensitive=x.name in hidden).key(x.key).cost(x.cost) for x in stated]
     try:
         uses = [limit.use(masker=masker) for limit in given]
@@ -218,7 +231,7 @@ def _uses(
     return tuple(uses)
 
 
-def _use(declared: TaskLimit, arguments: dict[str, Any], masker: Masker | None) -> LimitUse:
+def _use(declared: TaskLimit, arguments: _KeyValues, masker: Masker | None) -> LimitUse:
     remedy = f'pass "limits": [{{"name": "{declared.name}", "key": …, "cost": …}}]'
     if declared.computed:
         detail = f"the task's code computes the key or the cost of limit {declared.name!r}"
@@ -227,7 +240,11 @@ def _use(declared: TaskLimit, arguments: dict[str, Any], masker: Masker | None) 
     limit = Limit(declared.name, sensitive=declared.sensitive and bool(declared.key_from))
     limit = limit.per(declared.key_from) if declared.key_from else limit.key(declared.key)
     try:
-        return limit.cost(declared.cost_from or declared.cost).use(_keys(arguments), masker)
+        limit = limit.cost(declared.cost_from or declared.cost)
+        with suppress(TypeError):
+            return limit.use(_keys(arguments.parsed), masker)
+        # A float is no key and a Decimal no cost, but `enqueue` too accepts 3 for either.
+        return limit.use(_keys(arguments.written), masker)
     except (TypeError, OverflowError) as error:
         raise InvalidRequest.at("args", f"{error}; or {remedy}") from None
 

@@ -58,6 +58,11 @@ class DebounceLines:
         del shard[name]
         return None
 
+    def has_line(self, queue: str, options: Options) -> bool:
+        """Return whether an unfinished job has the key of these options."""
+        name = line_name(queue, options)
+        return name in self._shard(name)
+
     def find_open(self, queue: str, options: Options) -> Execution | None:
         """Return the execution that a submit with these options merges into, if there is one."""
         name = line_name(queue, options)

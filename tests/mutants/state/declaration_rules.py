@@ -208,6 +208,22 @@ RULES = (
         ["test_a_pattern_that_backtracks_is_interrupted"],
     ),
     Mutant(
+        "declared-union-errors-unbounded",
+        "No invalid value of a recursive union stalls the node.",
+        "cluster/api/parsing/task_arguments.py::_with_quiet_unions",
+        '"anyOf" in part and "if" not in part',
+        "False",
+        ["test_an_error_deep_in_a_recursive_union_is_found_at_once"],
+    ),
+    Mutant(
+        "declared-debounce-other-spelling",
+        "A call by name joins the debounced job that an older node stored for it.",
+        "cluster/api/endpoints/tasks.py::_joining_same_spelling",
+        "call.services.state.has_debounced(job.queue, options)",
+        "False",
+        ["test_a_call_joins_the_debounced_job_that_has_its_spelling"],
+    ),
+    Mutant(
         "declared-path-special-attribute",
         "A declared key cannot read the node's own objects.",
         "cluster/api/parsing/task_calls.py::_compiled",

@@ -1,24 +1,25 @@
 """The arguments of a call by name. `tests/properties/test_calls_by_name.py` draws many more."""
 
 import math
+import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from fractions import Fraction
+from time import thread_time
 from typing import Annotated, Literal
 
-import msgspec
 import numpy as np
 import pytest
 from msgspec import Meta
 from pydantic import BaseModel, BeforeValidator, EmailStr, Field, HttpUrl, Json, PlainSerializer
 
-from support.auth_nodes import ADMIN, AuthNodes
+from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import App, Debounce, Limit
+from support.task_calls import call, declared, received, stored, task_of
+from timeball.client import Debounce, Limit
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import TaskDeclarations
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.declarations import task_declarations
 
@@ -53,34 +54,6 @@ class Dog(BaseModel):
 
 
 Pet = Annotated[Cat | Dog, Field(discriminator="kind")]
-
-
-def task_of(kind, *defaults, name="value", **options):
-    run = (lambda value: None) if name == "value" else (lambda größe: None)
-    run.__annotations__, run.__defaults__ = {name: kind}, defaults
-    return App("shop", version="1").task(name="run", **options)(run)
-
-
-async def declared(task, nodes=None):
-    nodes = nodes or await AuthNodes().start()
-    await nodes.client().declare_tasks(TaskDeclarations(tuple(task_declarations([task]))))
-    return nodes
-
-
-async def call(nodes, args, **body):
-    return await nodes.ask(ADMIN, "POST", "/v1/tasks/run/jobs", {"args": args, **body})
-
-
-def stored(nodes, job_id):
-    return nodes.nodes["a"].group.state.job(int(job_id))
-
-
-async def received(task, args):
-    reply = await call(nodes := await declared(task), args)
-    assert reply.status == 201, reply.body["detail"]
-    return task.arguments(
-        msgspec.msgpack.decode(stored(nodes, reply.body["job_id"]).payload)["args"]
-    )
 
 
 @pytest.mark.parametrize(
@@ -218,3 +191,68 @@ async def test_an_argument_that_is_too_large_to_parse_is_left_to_the_worker():
 async def test_a_key_cannot_come_from_a_special_attribute():
     nodes = await declared(task_of(list[int], limits=[Limit("l").per("value.__class__.__name__")]))
     assert (await call(nodes, {"value": []})).status == 409
+
+
+class Minus(BaseModel):
+    of: "Minus | Root | int"
+
+
+class Root(BaseModel):
+    of: "Minus | Root | int"
+
+
+@virtual
+async def test_an_error_deep_in_a_recursive_union_is_found_at_once():
+    nodes, value = await declared(task_of(Root)), "no number"
+    for _ in range(16):
+        value = {"of": value}
+    start_s = thread_time()
+    assert "args.value.of" in (await call(nodes, {"value": value})).body["detail"]
+    assert thread_time() - start_s < 1
+
+
+@virtual
+async def test_a_set_of_equal_hashes_is_interrupted():
+    nodes = await declared(task_of(set[Decimal], limits=[Limit("l").per("value")]))
+    value = [str(each * sys.hash_info.modulus) for each in range(12_000)]
+    assert "takes too long" in (await call(nodes, {"value": value})).body["detail"]
+
+
+def test_no_default_within_a_sensitive_argument_is_published():
+    card = make_dataclass("Card", [("pin", int, 4321)])
+    (declaration,) = task_declarations([task_of(list[card], sensitive=["value"])])
+    assert "4321" not in str(declaration.definition)
+
+
+@virtual
+async def test_checking_an_email_address_opens_no_socket(monkeypatch):
+    nodes, used = await declared(task_of(EmailStr)), []
+    with monkeypatch.context() as patch:
+        for name in ("socket.socket.__init__", "socket.getaddrinfo"):
+            patch.setattr(name, lambda *args, **_: used.append(args))
+        reply = await call(nodes, {"value": "josé@example.com"})
+    assert (reply.status, used) == (201, [])
+
+
+@pytest.mark.parametrize(
+    ("other", "value", "invalid"),
+    [(Annotated[bytes, Meta(max_length=2)], b"a", b"abc"), (Annotated[int, Meta(gt=0)], 1, 0)],
+)
+@virtual
+async def test_a_union_that_would_crash_msgspec_works(other, value, invalid):
+    record = make_dataclass("Record", [("part", tuple[int, str] | other)])
+    for task, make in [(task_of(tuple[int, str] | other), lambda x: x), (task_of(record), record)]:
+        for each in map(make, [value, (1, "a")]):
+            assert await received(task, task.envelope(each).args) == {"value": each}
+        with pytest.raises(InvalidRequest):
+            task.envelope(make(invalid))
+
+
+@virtual
+async def test_a_declaration_cannot_run_a_pattern_without_the_timer():
+    core = {"type": "str", "pattern": "^(a+)+$", "regex_engine": "python-re"}
+    schema = {"x-python": {}, "properties": {"value": {"x-python": {"core": core}}}}
+    task = {"name": "run", "queue": "default", "fingerprint": "1", "definition": {"schema": schema}}
+    nodes = await AuthNodes().start()
+    await nodes.admin("POST", "/v1/tasks", {"tasks": [task]})
+    assert (await call(nodes, {"value": "aaa!"})).status == 201  # which leaves it to the worker
