@@ -145,7 +145,7 @@ OLDEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py
 OLDEST_TESTS ?= $(addprefix tests/unit/client/,$(OLDEST_CLIENT_TESTS)) \
 	$(addprefix tests/unit/cluster/,$(OLDEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
 OLDEST_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
-	anyio django httpx2 hypothesis numpy 'psycopg[binary]' requests \
+	anyio django freezegun httpx2 hypothesis numpy 'psycopg[binary]' requests \
 	pytest pytest-asyncio pytest-timeout pytest-xdist
 # Durable tasks depend on the internals of asyncio, so their slow tests run too.
 test-oldest: $(OLDEST)/.installed

@@ -7,7 +7,7 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
@@ -73,7 +73,10 @@ def eventually(read):
         try:
             if result := read():
                 return result
-        except URLError as error:  # not listening, or not ready
+        except HTTPError as error:  # not ready
+            with error:
+                result = error
+        except URLError as error:  # not listening
             result = error
         assert time.monotonic() < deadline, result
         time.sleep(0.05)
