@@ -6,6 +6,7 @@ import gc
 import importlib.util
 import logging
 import os
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
@@ -22,6 +23,8 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 pytest_plugins = ["support.fixtures", "support.forked_nodes"]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
     pytest_plugins.append("schemathesis.pytest.plugin")
+
+collect_ignore = ["unit/client/tasks/test_new_syntax.py"] if sys.version_info < (3, 14) else []
 
 TESTS = Path(__file__).parent
 SLOW = (

@@ -1,4 +1,4 @@
-"""Annotations that need Python 3.12 to 3.14."""
+"""Annotations that need Python 3.12 to 3.14. Only 3.14 collects this file."""
 
 import sys
 import types
@@ -7,9 +7,6 @@ import pytest
 
 from timeball.client import InvalidRequest, Worker
 from timeball.client.testing import VirtualCluster
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs type parameters")
-deferred = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
 
 PETS = """
 from dataclasses import dataclass
@@ -112,13 +109,11 @@ async def test_task_signatures_support_type_aliases_and_type_parameters(define, 
         module.counts.envelope((0, {}))
 
 
-@deferred
 async def test_task_return_type_may_be_a_forward_reference(define):
     module = define(LATER)
     assert await run(module.receipts, 2) == [module.Receipt(2)]
 
 
-@deferred
 def test_unresolvable_parameter_type_is_named_in_the_error(define):
     with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Receipt'"):
         define(LATER.replace("(count: int)", "(count: Receipt)"))
