@@ -52,16 +52,19 @@ class PydanticSchemas(GenerateJsonSchema):
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
     _settings: dict[str, Any] = {}  # noqa: RUF012 (only ever replaced)
     _is_sent_by_msgspec = False
+    _is_in_model = False
 
     def generate_inner(self, schema: Any) -> Schema:
         serialiser = schema.get("serialization", {})
-        outer = self._settings, self._is_sent_by_msgspec
+        outer = self._settings, self._is_sent_by_msgspec, self._is_in_model
         self._settings = schema.get("config", self._settings)
         self._is_sent_by_msgspec &= schema["type"] != "model"
+        if schema["type"] in ("model", "dataclass"):
+            self._is_in_model = schema["type"] == "model"
         try:
             described = super().generate_inner(schema)
         finally:
-            self._settings, self._is_sent_by_msgspec = outer
+            self._settings, self._is_sent_by_msgspec, self._is_in_model = outer
         is_definition = "$ref" in described and "ref" in schema
         target = self.resolve_ref_schema(described) if is_definition else described
         completed = self._completed(schema, dict(target))
@@ -149,6 +152,12 @@ class PydanticSchemas(GenerateJsonSchema):
                     own = properties[name].items()
                     properties[path[0]] = {key: each for key, each in own if key != "default"}
         return with_facts(described, aliases=aliases)
+
+    def bool_schema(self, schema: Any) -> Schema:
+        """Outside a model, nothing converts 1 to True before `enqueue` sends it."""
+        if self._is_in_model or schema.get("strict"):
+            return super().bool_schema(schema)
+        return {"type": ["boolean", "integer"], "minimum": 0, "maximum": 1}
 
     def enum_schema(self, schema: Any) -> Schema:
         listed = with_facts(super().enum_schema(schema), names=list(schema["cls"].__members__))

@@ -352,7 +352,10 @@ class _Part:
                 record[name] = field._default(reading, budget)
         record |= read if self._others else {}
         if reading is Reading.DEBOUNCE:
-            defaults = {x: self.field(x)._schema.get("default", ...) for x in self._facts.omitted}
+            # msgspec compares by identity, so it sends a given UUID, say, that equals the default.
+            built = {x for x in given if "format" in self.field(x)._schema}
+            omitted = set(self._facts.omitted) - built
+            defaults = {x: self.field(x)._schema.get("default", ...) for x in omitted}
             return _WithoutDefaults(record, defaults) if defaults else record
         if reading is Reading.HASH:
             return tuple(record.values())

@@ -65,6 +65,7 @@ Pet = Annotated[Cat | Dog, Field(discriminator="kind")]
         (Annotated[str, Meta(pattern=r"^\w+$")], "José"),
         (HttpUrl, HttpUrl("https://example.com/?a[]=1")),
         (EmailStr, "josé@example.com"),
+        (tuple[HttpUrl, bool], (HttpUrl("https://example.com/"), 1)),
         (Annotated[str, Meta(pattern="^a{,3}$")], "aa"),
         (Annotated[float, Field(lt=math.inf)], 1.5),
         (Pet, Cat(kittens=[Cat(born="2030-01-01T00:00:00Z")])),
