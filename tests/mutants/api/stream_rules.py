@@ -112,7 +112,7 @@ RULES = (
         "The thread of a cancelled call adds nothing.",
         f"{WRITER}.write",
         "self._may_write.get(name := function[0]) == function",
-        "True",
+        "(name := function[0]) is not None",
         ["test_the_thread_of_a_call_that_timed_out_adds_nothing"],
     ),
     Mutant(

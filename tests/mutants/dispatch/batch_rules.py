@@ -24,7 +24,6 @@ RULES = (
         "if losses >= _LOSSES_UNTIL_ALONE:",
         "if False:",
         [KILLS],
-        hangs=True,
     ),
     Mutant(
         "full-memory-forgets-lost-batches",
@@ -64,7 +63,7 @@ RULES = (
         "client/tasks/batch.py::BatchTask._results",
         "len(items) > 1",
         "False",
-        ["test_job_with_an_edited_item_shares_no_call_with_its_former_key"],
+        ["test_jobs_enqueued_before_a_deploy_added_per_share_no_call"],
     ),
     Mutant(
         "halves-repeat-follow-ups",

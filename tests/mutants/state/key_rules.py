@@ -64,14 +64,19 @@ RULES = (
     ),
     Mutant(
         "restart-prefers-old-keys",
-        "After a restore, a held key wins over a windowed one, and a newer record over an older.",
+        "After a restore, a newer record of a key wins over an older one.",
         f"{KEYS}::IdempotencyKeys._name",
         "if known is None or known.job < record.job:",
         "if True:",
-        [
-            "test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart",
-            "test_reacquired_unique_key_overrides_an_expired_record_after_a_restart",
-        ],
+        ["test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart"],
+    ),
+    Mutant(
+        "restart-prefers-windowed-keys",
+        "After a restore, a key that is held until its job ends wins over a windowed one.",
+        f"{KEYS}::IdempotencyKeys._name",
+        "if known is not None and known.window_ms == UNTIL_ENDED:",
+        "if False:",
+        ["test_reacquired_unique_key_overrides_an_expired_record_after_a_restart"],
     ),
     Mutant(
         "old-key-record-removes-the-new-one",

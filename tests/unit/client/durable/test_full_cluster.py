@@ -447,6 +447,8 @@ async def test_an_ask_without_room_leaves_its_slot_to_the_recipient(kind):
             await kind.submit(world.client, job.id)
         await world.client.update_queue("big", max_bytes=1_000)
         async with Worker(world.client, tasks=[echo, kind], concurrency=1):
+            await world.cluster.advance(seconds=4)
+            assert not world.state.leased, "the slot is free before the recipient is due"
             await world.drain(7, timedelta(seconds=25))
 
 

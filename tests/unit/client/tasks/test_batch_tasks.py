@@ -163,6 +163,7 @@ async def test_an_item_that_kills_its_workers_is_the_only_dead_letter(app, calls
         while claimed := (await client.claim(worker="w", batches=True, wait_ms=30_000)).executions:
             if any(one.payload["args"]["numbers"] == 5 for one in claimed):
                 sizes.append(len(claimed))
+                assert len(sizes) <= 3
             else:
                 await client.complete([Success(x.execution_id, x.token) for x in claimed])
         states = [(await client.execution(job.id)).state for job in jobs]
@@ -297,6 +298,18 @@ async def test_job_with_an_edited_item_shares_no_call_with_its_former_key(app):
         copy = await cluster.client().rerun(first.job_id, edit)
         jobs = [*jobs, await indexes.ajob(copy.execution_id)]
         assert await outcomes(jobs) == ["books", "books", "films"]
+
+
+async def test_jobs_enqueued_before_a_deploy_added_per_share_no_call(app):
+    async def indexes(documents: list[Document]) -> list[str]:
+        return [documents[0].index] * len(documents)
+
+    old = App("shop").batch(size=3)(indexes)
+    app.batch(size=3, per="index")(indexes)
+    names = ["books", "books", "films"]
+    async with VirtualCluster(tasks=app):
+        jobs = await old.aenqueue_many(each([Document(name, "") for name in names]))
+        assert await outcomes(jobs) == names
 
 
 async def test_job_with_two_busy_limits_runs_although_its_task_is_new(app):

@@ -115,8 +115,12 @@ def add_row(name: str) -> None:
     Row.objects.create(app_label="shop", model=name)
 
 
+add_rows_runs = []
+
+
 @app.task
 def add_rows() -> int:
+    add_rows_runs.append(current_execution().token)
     with transaction.atomic():
         for name in ("first", "second"):
             current_execution().sync.checkpoint(name, add_row, name)
@@ -197,7 +201,7 @@ class InTransaction(TestCase):
     def test_a_stopping_worker_does_not_hand_over_a_run_inside_a_transaction(self):
         stopping = "timeball.client.worker.session.Session._is_handing_over"
         with (
-            unittest.mock.patch(stopping, side_effect=[True, False]),
+            unittest.mock.patch(stopping, side_effect=lambda: len(add_rows_runs) == 1),
             SyncVirtualCluster(tasks=[add_rows], patience_s=100),
         ):
             before = rows.count()

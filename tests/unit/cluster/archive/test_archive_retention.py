@@ -111,6 +111,7 @@ async def test_a_clock_that_jumps_ahead_does_not_erase_the_archive(tmp_path):
         holds = await cluster.run(2)
         await cluster.archive().caught_up()
         cluster.set_all(365 * DAY_MS)
+        await asyncio.sleep(1)  # records age only while time passes
         holds += await cluster.run(1)
         assert await cluster.found() == holds
 

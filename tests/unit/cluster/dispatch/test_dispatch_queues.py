@@ -272,14 +272,15 @@ async def test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit(wo
     assert [hold_of(one) for one in await world.claim(n=9)] == [second]
 
 
-async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world):
+@pytest.mark.parametrize("claim_size", [1, 40])
+async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world, claim_size):
     await world.lead(2, executions_per_entry=50)
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", partition_key="p", options=Options("a"))] * 400)
     other = await keyed(world, "b")
     ready, depths = world.dispatcher._scheduler.ready, [0]
     world.commit.add_source(lambda *_: depths.append(ready.held_in_lanes("q")) or ())
-    tasks = [world.start_claim() for _ in range(2)]
+    tasks = [world.start_claim(n=claim_size) for _ in range(2)]
     await world.settle()
     assert other in [hold_of(task.result()[0]) for task in tasks]
     tasks = [world.start_claim()]
