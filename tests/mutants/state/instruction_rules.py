@@ -97,6 +97,5 @@ RULES = (
         'if instruction == "terminate" and not self.stopping:',
         "if False:",
         ["test_terminate_instruction_drains_the_worker_and_returns"],
-        hangs=True,
     ),
 )

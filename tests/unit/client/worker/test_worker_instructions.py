@@ -112,7 +112,7 @@ def test_terminate_instruction_drains_the_worker_and_returns(kit, by) -> None:
                 expected = {"claimed": 2, "completed": 1, "released": 1}
             assert worker.counts == expected
 
-    kit.run(scenario())
+    kit.run(asyncio.wait_for(scenario(), 60))
 
 
 def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit) -> None:

@@ -82,6 +82,9 @@ async def test_new_node_waits_for_its_other_peers_before_it_copies_history_with_
         await nodes.admit("c")
         await nodes.start("c")
         await asyncio.sleep(gaps.CONNECTING_S / 5)
+        summary = nodes.nodes["c"].group.archive.storage.summary
+        assert summary.gaps
+        assert not summary.lost
         release()
         await nodes.wait(lambda: nodes.nodes["c"].group.ready)
         assert await history(nodes, "c") == ran

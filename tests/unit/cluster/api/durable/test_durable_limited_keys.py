@@ -10,7 +10,7 @@ from support.auth_nodes import ADMIN, read_stream, sample
 from support.raft_harness import virtual
 from timeball.client import ChildFailed, Failure, NewJob, Retry
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.state.schema.operations import StepBulk
+from timeball.cluster.state.schema.operations import Scoped, StepBulk
 
 OTHER = "payments"
 """The other queue. Its jobs' results and errors contain this text too."""
@@ -189,11 +189,16 @@ async def test_a_job_that_is_moved_during_a_limited_request_is_left_alone(histor
     group._bulk.check = lambda: None  # the test takes the step
     action = int((await admin.start_bulk("move", queue="a", to_queue=OTHER)).bulk_id)
     [execution] = group.state.executions_of(group.state.job(int(job.job_id)))
-    moved = group.commit.propose(
-        StepBulk(action, 0, None, executions=[(execution.job.id, execution.nominal_ms)])
-    )
+    move = StepBulk(action, 0, None, executions=[(execution.job.id, execution.nominal_ms)])
+    objection = group.commit._objection
+
+    def move_first(operation):
+        if isinstance(operation, Scoped):  # the handler has already checked the job's queue
+            group.commit.propose(move)
+        return objection(operation)
+
+    group.commit._objection = move_first
     reply = await nodes.ask(key, "POST", f"/v1/jobs/{job.job_id}/cancel", node="a")
-    await moved
     assert (reply.status, (await admin.queue(OTHER)).scheduled) == (404, 1)
 
 
