@@ -158,7 +158,7 @@ class CodeReconciler:
 
     def with_fingerprints(self, result: DeclarationResult, queue: str) -> DeclarationResult:
         """Add the stored fingerprints. They hash sensitive arguments, so only workers get them."""
-        if not self._call.may(permissions.WORK):
+        if result.status == "refused" or not self._call.may(permissions.WORK):
             return result
         known = self._state.declarations.get(result.name)
         stored = (known.fingerprint, *known.superseded) if known and known.queue == queue else ()
