@@ -123,7 +123,7 @@ async def test_dry_run_lists_fingerprints_only_to_workers_of_the_queue():
     keys = {role: await nodes.create_key(role, role) for role in ("submit", "work")}
     await declare("submit", "mail", dry_run=False)
     assert await declare("work", "mail") == ["1"]
-    assert await declare("work", "other") == []
+    assert await declare("work", "other") is None
     assert await declare("submit", "mail") is None
 
 
