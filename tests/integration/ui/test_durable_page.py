@@ -227,7 +227,9 @@ async def test_no_table_is_cut_off_at_any_width(admin, client):
         await client.create(queue=queue)
     await client.update_queue("approvals", state="paused", max_pending=2, max_concurrency=1_000)
     await client.put_job("reports.monthly-closing", queue="reports", schedule=Cron("0 3 1 * *"))
-    cut = []
+    cut, heights = [], []
+    # A stacked table has no headings. The width at which it stacks depends on the ages in it.
+    running = admin.page.get_by_role("columnheader", name="Running", exact=True)
     for route in ("", "queues", "schedules", "executions?state=unfinished", "workers", "cluster"):
         await admin.go(route)
         await expect(admin.page.get_by_role("table").first).to_be_visible()
@@ -235,11 +237,10 @@ async def test_no_table_is_cut_off_at_any_width(admin, client):
             await admin.page.set_viewport_size({"width": width, "height": 800})
             await admin.page.evaluate(NEXT_FRAMES)
             cut += [(route, width, name) for name in await admin.page.evaluate(CUT_TABLES)]
+            if not route and width >= 1300:
+                heights += await running.evaluate_all("all => all.map(x => x.offsetHeight)")
     assert cut == []
-    await admin.page.set_viewport_size({"width": 1300, "height": 800})
-    await admin.go("")
-    heading = await admin.page.get_by_role("columnheader", name="Running").bounding_box()
-    assert heading["height"] < 60, "no word is broken to make room"
+    assert max(heights) < 60, "no word is broken to make room"
 
 
 async def test_an_operator_pauses_finds_and_resumes_an_execution(open_tab, cluster, client):
