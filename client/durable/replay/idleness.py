@@ -19,7 +19,7 @@ from itertools import islice
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.soft_timeout.delivery import IDLE_UNTIL_NOTE
 from timeball.client.messages import (
     MAX_WATCHED,
@@ -67,6 +67,8 @@ class Idleness:
         """An item for each call that waits to return."""
         self._asking = threading.Lock()
         """Held for a request, and never waited for."""
+        self._behind_request: set[asyncio.Future[None]] = set()
+        """The async calls that wait for that request to end."""
         self._interval_s, self._due_s = _FIRST_S, 0.0
         self._timer: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -110,7 +112,7 @@ class Idleness:
             await self._ask(activity, blocking)
         finally:
             self._due_s = time.monotonic() + self._interval_s
-            self._asking.release()
+            self._end_request()
 
     async def end(self, blocking: bool, within_s: float) -> None:
         """Return once the run has a slot and a place in its queue's limits, or else in time."""
@@ -126,11 +128,31 @@ class Idleness:
                         is_late = self._writer.clock() >= by_s
                         await self._ask("active" if is_late else "returning", blocking)
                     finally:
-                        self._asking.release()
+                        self._end_request()
+                elif not blocking:
+                    await self._until_request_ends(pause_s)
+                    continue
                 if self.is_idle:
                     time.sleep(pause_s) if blocking else await asyncio.sleep(pause_s)  # noqa: ASYNC251
         finally:
             self._returning.pop()
+
+    async def _until_request_ends(self, within_s: float) -> None:
+        """A timer is not enough: in a test, the thread that makes the request freezes time."""
+        loop = asyncio.get_running_loop()
+        self._behind_request.add(ended := loop.create_future())
+        timer = loop.call_later(within_s, wake, ended)
+        try:
+            if self._asking.locked():
+                await ended
+        finally:
+            timer.cancel()
+            self._behind_request.discard(ended)
+
+    def _end_request(self) -> None:
+        self._asking.release()
+        for ended in self._behind_request.copy():
+            post(ended.get_loop(), wake, ended)
 
     async def _ask(self, activity: ActivityName | None, blocking: bool) -> None:
         context, watch = (
@@ -164,3 +186,9 @@ class Idleness:
         with suppress(TimeballError, ExecutionCancelled):  # the handler is interrupted
             await self.check(False)
         self._timer = loop.call_later(self._interval_s, self._check_soon, loop)
+
+
+def wake(future: asyncio.Future[None]) -> None:
+    """End the wait for a future, unless it has ended."""
+    if not future.done():
+        future.set_result(None)

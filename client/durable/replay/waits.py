@@ -35,7 +35,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.activity import BranchActivity, Parked
 from timeball.client.durable.replay.cleanup import WHY, CleanupPoint
-from timeball.client.durable.replay.idleness import Idleness
+from timeball.client.durable.replay.idleness import Idleness, wake
 from timeball.client.durable.replay.interruptions import Interruptions, expiry_of
 from timeball.client.durable.replay.scopes import Scopes
 from timeball.client.durable.replay.sequencer import Sequencer
@@ -139,7 +139,7 @@ class Waits:
                 return
             self._lock.notify_all()
         if (drained := self._drained) is not None:
-            post(drained.get_loop(), _resolve, drained)
+            post(drained.get_loop(), wake, drained)
         elif (parked := next(iter(self._parked), None)) is not None:
             post(parked.get_loop(), self._watch_soon, parked.get_loop())
 
@@ -153,12 +153,12 @@ class Waits:
         """Let the parked calls check whether they must go on waiting; from any thread."""
         for future in list(self._parked):
             if not future.done():
-                post(future.get_loop(), _resolve, future)
+                post(future.get_loop(), wake, future)
 
     def _wake_ended(self) -> None:
         for future, parked in list(self._parked.items()):
             if not self._idleness.ended.isdisjoint(parked.names):
-                post(future.get_loop(), _resolve, future)
+                post(future.get_loop(), wake, future)
 
     def _is_busy(self) -> bool:
         return self._in_flight > self._polls or self._staying > 0
@@ -277,7 +277,7 @@ class Waits:
         assert task is not None
         loop = asyncio.get_running_loop()
         woken = woken or loop.create_future()
-        timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, _resolve, woken)
+        timer = None if wait_ms == math.inf else loop.call_later(wait_ms / 1_000, wake, woken)
         self._parked[woken] = Parked(
             names, task, self.scopes.current, threading.current_thread(), is_held
         )
@@ -506,7 +506,7 @@ class Waits:
     def _wake_held(self) -> None:
         for future, parked in self._parked.items():
             if parked.is_held and parked.names[0] not in self.sequencer.waiting:
-                _resolve(future)
+                wake(future)
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[HandlerTimer]) -> None:
         deadlines = self._interruptions.queue_deadlines(timers)
@@ -560,8 +560,3 @@ class Waits:
             self.on_suspending()
             return self._decision.report(waiting_for=names)
         return self._decision.report(delay_ms=FULL_QUEUE_MS)
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
-        future.set_result(None)

@@ -11,6 +11,7 @@ from support.tasks import threaded
 from support.tasks.replays import started
 from timeball.client import current_execution, task
 from timeball.client.durable.observed import introspection, threads
+from timeball.client.durable.replay.idleness import Idleness
 
 
 async def names_of(execution):
@@ -73,6 +74,34 @@ async def test_a_wait_in_a_thread_does_not_cancel_a_working_branch():
         await execution.cluster.advance(seconds=1)
         assert (await execution.view()).state == "scheduled"
         assert "ask" in await names_of(execution)
+
+
+async def test_a_call_goes_on_as_soon_as_another_thread_has_reported_the_run_idle(monkeypatch):
+    """The waiting thread freezes virtual time, so the call must not depend on a timer."""
+    reporting, called, send = threading.Event(), threading.Event(), Idleness._ask
+
+    async def send_late(self, activity, blocking):
+        if activity == "idle":
+            reporting.set()
+            called.wait(60)
+        await send(self, activity, blocking)
+
+    async def body(run):
+        async def ask():
+            await asyncio.to_thread(reporting.wait, 60)
+            loop = asyncio.get_running_loop()
+            began_s = loop.time()
+            loop.call_soon(called.set)
+            await run.checkpoint("ask", int)
+            took_s.append(loop.time() - began_s)
+
+        await asyncio.gather(asyncio.to_thread(threaded.wait, run), ask())
+
+    took_s = []
+    monkeypatch.setattr(Idleness, "_ask", send_late)
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=1)
+        assert took_s == [0]
 
 
 @pytest.mark.parametrize("how", ["as_completed", "FIRST_COMPLETED", "ALL_COMPLETED"])
