@@ -105,9 +105,9 @@ def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
 ARCHIVE_AT_WORK = """
 import os
 from timeball.cluster.archive import commands, rows
-from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.archive.storage.engine import StorageEngine
 
-engine = Engine()
+engine = StorageEngine()
 
 def change(command):
     summary = engine.change(command)
