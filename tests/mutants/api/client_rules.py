@@ -50,7 +50,7 @@ RULES = (
     ),
     Mutant(
         "interrupted-batch-counts-as-unsent",
-        "After an interrupted request, no caller is told that its job was not created.",
+        "After an interrupted request, no error claims that a job was not created.",
         f"{BATCH}._fail",
         "self._maybe_applied",
         "False",
