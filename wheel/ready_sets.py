@@ -174,6 +174,11 @@ class ReadySets(Generic[T]):
                 oldest = due_ms
         return oldest
 
+    def oldest_due_of(self, requires: _Tags, task: str) -> int | None:
+        """Return the earliest due time in one of the groups that `by_needs` has returned."""
+        queues = self._sets[requires] if requires else self._plain
+        return (queues.named[task] if task else queues.plain).oldest_due_ms()
+
     def oldest_due_by_tags(self) -> dict[_Tags, int]:
         """Return the earliest due time for each set of required tags that has items."""
         oldest: dict[_Tags, int] = {}

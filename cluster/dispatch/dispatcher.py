@@ -68,6 +68,11 @@ class Dispatcher:
         """The term served; None while this node dispatches nothing."""
         commit.add_source(self._source)
 
+    @property
+    def scheduler(self) -> Scheduler | None:
+        """The present term's derived state, for reading; None unless this node leads."""
+        return self._scheduler
+
     def start(self, term: int) -> None:
         """Start serving as leader of `term`, rebuilding everything from the applied state."""
         self.stop()
@@ -112,6 +117,7 @@ class Dispatcher:
         queue, offered, tasks = request.queue, request.offered, request.tasks
         presence = scheduler.workers.serves(request.worker, queue, tasks, request.wait_ms)
         presence.tags, presence.code = offered, request.code
+        presence.claimed_ms = presence.seen_ms
         if offered or scheduler.declines.waits:
             tasks = tasks_taken(tasks, offered, self._state.draining_versions)
             unlike = scheduler.declines.offer(queue, request.code)

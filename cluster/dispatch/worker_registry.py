@@ -34,6 +34,10 @@ class Presence:
         self.queue: Final = queue
         self.seen_ms = 0
         self.until_ms = 0
+        self.claimed_ms: int | None = None
+        """When its latest claim arrived, if one has in this term."""
+        self.store_failed_ms = 0
+        """When it began to report a problem with its object store."""
         self.tasks: Tasks = None
         """None if the worker takes any task, or has not said yet."""
         self.tags = NOTHING
@@ -98,7 +102,8 @@ class WorkerRegistry:
 
     def set_store_problem(self, presence: Presence, problem: tuple[str, str] | None) -> None:
         """Record the name and the error of an object store that the worker cannot use."""
-        self._store_problems.pop(presence, None)
+        if self._store_problems.pop(presence, None) is None:
+            presence.store_failed_ms = presence.seen_ms
         if problem is not None and len(self._store_problems) < _MAX_STORE_PROBLEMS:
             self._store_problems[presence] = problem
 

@@ -469,6 +469,8 @@ class Gatekeeper:
     def _wait(self, lane: Lane, gate: Gate, *, aside: bool) -> None:
         lane.gate, lane.stay = gate, self.table.next_number()
         self._count_waiting(lane, lane.size)
+        if lane.queue is not None:
+            lane.queue.waiting_at(gate)[lane] = None
         if aside:
             gate.aside = gate.aside or {}
             gate.aside[lane] = None
@@ -480,6 +482,8 @@ class Gatekeeper:
     def _leave_gate(self, lane: Lane) -> None:
         if (gate := lane.gate) is not None:
             self._count_waiting(lane, -lane.size)
+            if lane.queue is not None:
+                del lane.queue.waiting_at(gate)[lane]
             lane.gate, lane.stay = None, 0
             gate.forget(lane)
             if gate.timer is not None and not gate.is_named:
@@ -575,6 +579,7 @@ class Gatekeeper:
             lane.clear()
         for queue in self._queues.values():
             queue.offers.clear()
+            queue.waiting.clear()
         self._lanes.clear()
         self.entries.clear()
 

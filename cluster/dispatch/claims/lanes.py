@@ -145,6 +145,8 @@ class QueueLanes:
         """The heads that are in the ready queue."""
         self.offers: dict[Needs, dict[Lane, None]] = {}
         """Their lanes."""
+        self.waiting: dict[str, dict[Lane, None]] = {}
+        """The lanes at gates, by named limit ("" for other gates), the longest wait first."""
         self.for_keys = self.for_limits = 0
         """The executions of the lanes that wait at a concurrency key, and at a named limit."""
         self.for_batches = 0
@@ -174,6 +176,10 @@ class QueueLanes:
         del self.offers[lane.needs][lane]
         if not self.offers[lane.needs]:
             del self.offers[lane.needs]
+
+    def waiting_at(self, gate: Gate) -> dict[Lane, None]:
+        """Return the part of `waiting` for the lanes at a gate."""
+        return self.waiting.setdefault(gate.name if gate.is_named else "", {})
 
     def add(self, due_ms: int) -> None:
         """Count an execution."""

@@ -54,6 +54,7 @@ class DurableIndex:
         """The leased executions whose activity is `RETURNING`."""
         self.pinned: dict[str, dict[str, dict[Execution, None]]] = {}
         """The pinned executions by version and queue. No value is empty."""
+        self.paused: dict[Execution, None] = {}
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
         self._awaited: dict[Execution, set[int]] = {}
@@ -71,6 +72,8 @@ class DurableIndex:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
             self.holders[execution] = None
+        if table.pause is not None:
+            self.paused[execution] = None
         if table.holds_key:
             self.keys.add(execution)
         if table.activity is Activity.RETURNING:
