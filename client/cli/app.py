@@ -22,6 +22,7 @@ _BUILT_IN = {
     "cluster": "commands.cluster",
     "dead": "commands.dead_letters",
     "durable": "commands.durable",
+    "deploy": "commands.deploy",
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",

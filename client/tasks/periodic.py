@@ -75,8 +75,9 @@ class PeriodicTasks:
         defined += [task for app in apps for task in app.tasks.values()]
         self._apps = sorted({app.name for app in apps})
         names += [app_module(app, name) for app in self._apps for name in names]
-        own = {job.name for entry in self._entries for job in entry.forms}
-        others = {name for task in defined for name in _job_names(task)} - own
+        self.names = {job.name for entry in self._entries for job in entry.forms}
+        """The names that the jobs may have."""
+        others = {name for task in defined for name in _job_names(task)} - self.names
         queues = {queue for task in (*tasks, *defined) for queue in (task.queue, _queue_of(task))}
         self.request = ScheduleDeclaration(
             tuple(entry.forms[0] for entry in self._entries),

@@ -29,11 +29,11 @@ log = logging.getLogger("timeball.worker")
 INTERVAL_S = 15
 FIRST_RETRY_S = 1
 
-_APPLY = "to apply it now, run `timeball schedule declare MODULE`"
+_APPLY = "to apply it now, run `timeball deploy apply MODULE`"
 _REMEDIES = {
     "superseded": _APPLY,
-    "ended": "to create it again, run `timeball schedule declare MODULE`",
-    "undeclared": "after the deploy, run `timeball schedule declare MODULE --prune`",
+    "ended": "to create it again, run `timeball deploy apply MODULE --reset NAME`",
+    "undeclared": "after the deploy, run `timeball deploy apply MODULE --prune`",
 }
 
 

@@ -1,44 +1,31 @@
-"""`timeball schedule`: list and preview recurring jobs, and declare those of Python modules."""
+"""`timeball schedule`: list and preview recurring jobs."""
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any
 
 import click
-from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.api.queues import subject_of
 from timeball.client.cli import output
+from timeball.client.cli.commands import deploy
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
-from timeball.client.cli.context import CliContext, exit_on_error, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.execution_views import masked
-from timeball.client.cli.options import flag, option, repeatable
+from timeball.client.cli.options import option
 from timeball.client.cli.options.schedule import describe, details, schedule_options
 from timeball.client.cli.options.types import TIMESTAMP
-from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, PermissionDenied
 from timeball.client.messages import (
     OWNER_TAG,
-    DeclarationResult,
     HealthFilter,
     Schedule,
     SchedulePreviewed,
     ScheduleState,
     ScheduleView,
-    TaskDeclarations,
     Time,
 )
 from timeball.client.runners.job_command import Command
-from timeball.client.tasks.declarations import task_declarations
-from timeball.client.tasks.queues import queue_declarations
-from timeball.client.worker.hosting.discovery import (
-    WorkerStartError,
-    discover,
-    located_errors,
-    periodic_tasks,
-)
 
 
 @click.group()
@@ -48,6 +35,14 @@ def schedule() -> None:
 
 for _command in (apply, import_crontab, export):
     schedule.add_command(_command)
+schedule.add_command(
+    click.Command(
+        "declare",
+        callback=deploy.apply.callback,
+        params=deploy.apply.params,
+        help="Another name for `timeball deploy apply`.",
+    )
+)
 
 
 @schedule.command("list")
@@ -143,76 +138,3 @@ def _previewed(response: SchedulePreviewed) -> str:
         *details(response.schedule),
     )
     return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"
-
-
-@schedule.command()
-@click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
-@flag("--prune", "Remove the jobs and queue limits that these modules no longer declare.")
-@repeatable(
-    "--queue",
-    "With --prune: also prune this queue, which no task of the modules uses now.",
-    to="queues",
-)
-@flag("--dry-run", "Show what would happen, and change nothing.")
-@with_client
-def declare(
-    cli: CliContext,
-    /,
-    modules: tuple[str, ...],
-    prune: bool,
-    dry_run: bool,
-    queues: tuple[str, ...] = (),
-) -> None:
-    """Make the cluster's periodic jobs, limits and tasks match what these modules declare, now.
-
-    Workers declare these themselves, but never remove one, and wait before they return to an
-    earlier version. This command does both. It also undoes edits and cancellations of jobs, but not
-    pauses or an operator's limits. Changing a limit needs the role `admin`.
-    """
-    task_counts: Counter[str] = Counter()
-
-    async def send(client: Client) -> list[DeclarationResult]:
-        with located_errors(periodic):
-            limits = await send_limits(client)  # first, because a job's cost must fit its limit
-            request = await periodic.resolve(client)
-            request = replace(request, force=True, prune=prune, dry_run=dry_run)
-            own = (*(request.queues or ()), *queues)
-            results = await client.declare_schedules(replace(request, queues=own))
-            return results + limits + await send_tasks(client)
-
-    async def send_tasks(client: Client) -> list[DeclarationResult]:
-        tasks = tuple(task_declarations(application.tasks))
-        try:
-            results = await client.declare_tasks(TaskDeclarations(tasks, True, prune, dry_run))
-        except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
-            output.warn(f"tasks are left to their workers to declare: {error}")
-            return []
-        task_counts.update(each.status for each in results)
-        shown = (each for each in results if each.status in ("refused", "removed"))
-        return [replace(each, name=f"task {each.name}") for each in shown]
-
-    async def send_limits(client: Client) -> list[DeclarationResult]:
-        request = queue_declarations(application.tasks, application.modules, only_used=False)
-        others = sorted({*request.others, *queues} - {each.queue for each in request.queues})
-        request = replace(request, others=tuple(others), force=True, prune=prune, dry_run=dry_run)
-        results = await client.declare_queues(request) if request.apps or request.limits else []
-        return [replace(each, name=subject_of(each)) for each in results]
-
-    with exit_on_error(WorkerStartError):
-        application = discover(modules, allow_empty=True)
-        periodic = periodic_tasks(application.tasks, application.modules)
-        for reason in periodic.skipped:
-            output.warn(reason)
-        results = cli._replace(connection=application.choose_cluster(cli.connection)).call(send)
-    cli.show(results, lambda _: _declared_table(results, task_counts, dry_run))
-    if refused := [result.name for result in results if result.status == "refused"]:
-        raise click.ClickException(f"not applied: {', '.join(refused)}")
-
-
-def _declared_table(results: list[DeclarationResult], tasks: Counter[str], dry_run: bool) -> str:
-    rows = [(r.name, r.status, r.job_id, r.description, r.detail) for r in results]
-    columns = ("name", "status", "job", "schedule", "note")
-    table = output.table(columns, rows) if rows else "no periodic tasks"
-    if tasks:
-        table += "\ntasks: " + ", ".join(f"{count} {status}" for status, count in tasks.items())
-    return f"{table}\n\ndry run: nothing was changed" if dry_run else table

@@ -249,5 +249,5 @@ def _no_such_limit(name: str) -> NotFound:
     return NotFound.at(
         "name",
         f"no limit is named {name!r}: start a worker of the app that declares it, or run"
-        " `timeball schedule declare MODULE`",
+        " `timeball deploy apply MODULE`",
     )

@@ -178,7 +178,7 @@ def _find(call: ApiCall, name: str, queue: str | None) -> TaskDeclaration:
         raise NotFound.at(
             "task",
             f"no task {name!r} is declared{place}{suggestion(name, known - {name})}: start one of"
-            " its workers, or run `timeball schedule declare MODULE`",
+            " its workers, or run `timeball deploy apply MODULE`",
         )
     if len(found) > 1:
         queues = ", ".join(sorted(one.queue for one in found))

@@ -188,6 +188,6 @@ def _obstacle(call: ApiCall, level: int, release: str) -> str:
     if not call.may(permissions.ADMIN):
         return (
             "its limits are not applied, because this API key lacks the role `admin`; run "
-            "`timeball schedule declare MODULE` with a key that has it"
+            "`timeball deploy apply MODULE` with a key that has it"
         )
     return ""

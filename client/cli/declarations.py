@@ -1,0 +1,120 @@
+"""Sends all that a program's code declares, for `timeball deploy`, and renders the results."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Sequence
+
+import click
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.api.queues import subject_of
+from timeball.client.cli import output
+from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, PermissionDenied
+from timeball.client.messages import DeclarationResult, ScheduleDeclaration, TaskDeclarations
+from timeball.client.tasks.declarations import task_declarations
+from timeball.client.tasks.queues import queue_declarations
+from timeball.client.worker.hosting.discovery import Discovered, located_errors, periodic_tasks
+
+_NOT_APPLIED = ("refused", "superseded")
+_TASK = "task "
+
+
+@dataclasses.dataclass(frozen=True)
+class Deploy:
+    """A program, and the options of `timeball deploy apply`."""
+
+    application: Discovered
+    prune: bool = False
+    dry_run: bool = False
+    queues: tuple[str, ...] = ()
+    reset: tuple[str, ...] = ()
+
+    async def send(self, client: Client) -> list[DeclarationResult]:
+        """Return the results for schedules, queues, limits and tasks. Raises WorkerStartError."""
+        periodic = periodic_tasks(self.application.tasks, self.application.modules)
+        for reason in periodic.skipped:
+            output.warn(reason)
+        if unknown := set(self.reset) - periodic.names:
+            known = ", ".join(sorted(periodic.names)) or "none"
+            raise click.UsageError(
+                f"--reset: the code has no schedule {min(unknown)!r}; it has {known}"
+            )
+        with located_errors(periodic):
+            limits = await self._send_limits(client)  # first: a job's cost must fit its limit
+            schedules = await self._send_schedules(client, await periodic.resolve(client))
+        return schedules + limits + await self._send_tasks(client)
+
+    async def _send_schedules(
+        self, client: Client, request: ScheduleDeclaration
+    ) -> list[DeclarationResult]:
+        """`force` undoes operators' edits, so only the schedules that need it are sent with it."""
+        request = replace(
+            request, dry_run=self.dry_run, queues=(*(request.queues or ()), *self.queues)
+        )
+        first = await client.declare_schedules(replace(request, modules=()))
+        results = {each.name: each for each in first}
+        forced = {*not_applied(first), *self.reset}
+        request = replace(
+            request,
+            jobs=tuple(job for job in request.jobs if job.name in forced),
+            others=(*request.others, *results),
+            force=True,
+            prune=self.prune,
+        )
+        results |= {each.name: each for each in await client.declare_schedules(request)}
+        return list(results.values())
+
+    async def _send_limits(self, client: Client) -> list[DeclarationResult]:
+        application = self.application
+        request = queue_declarations(application.tasks, application.modules, only_used=False)
+        others = sorted({*request.others, *self.queues} - {each.queue for each in request.queues})
+        request = replace(
+            request, others=tuple(others), force=True, prune=self.prune, dry_run=self.dry_run
+        )
+        results = await client.declare_queues(request) if request.apps or request.limits else []
+        return [replace(each, name=subject_of(each)) for each in results]
+
+    async def _send_tasks(self, client: Client) -> list[DeclarationResult]:
+        tasks = tuple(task_declarations(self.application.tasks))
+        request = TaskDeclarations(tasks, True, self.prune, self.dry_run)
+        try:
+            results = await client.declare_tasks(request)
+        except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
+            output.warn(f"tasks are left to their workers to declare: {error}")
+            return []
+        return [replace(each, name=_TASK + each.name) for each in results]
+
+
+def not_applied(results: Sequence[DeclarationResult]) -> list[str]:
+    """Return the names of the declarations that the cluster does not accept."""
+    return [each.name for each in results if each.status in _NOT_APPLIED]
+
+
+def without_routine_tasks(results: Sequence[DeclarationResult]) -> list[DeclarationResult]:
+    """Leave out the tasks that are in effect. A program may have thousands."""
+    shown = (*_NOT_APPLIED, "removed")
+    return [each for each in results if not each.name.startswith(_TASK) or each.status in shown]
+
+
+def results_table(results: Sequence[DeclarationResult]) -> str:
+    """Render one row per result."""
+    rows = [(r.name, r.status, r.job_id, r.description, r.detail) for r in results]
+    return output.table(("name", "status", "job", "schedule", "note"), rows)
+
+
+def summary(results: Sequence[DeclarationResult], dry_run: bool) -> str:
+    """Render the results of `deploy apply`, in which tasks are only counted."""
+    shown = without_routine_tasks(results)
+    text = results_table(shown) if shown else "no periodic tasks"
+    if tasks := Counter(each.status for each in results if each.name.startswith(_TASK)):
+        text += "\ntasks: " + ", ".join(f"{count} {status}" for status, count in tasks.items())
+    return f"{text}\n\ndry run: nothing was changed" if dry_run else text
+
+
+async def changes_of(deploy: Deploy, client: Client) -> list[DeclarationResult]:
+    """Return what a deploy would change, or could not apply. This changes nothing."""
+    results = await dataclasses.replace(deploy, dry_run=True).send(client)
+    return [each for each in results if each.status != "unchanged" or each.detail]

@@ -1,0 +1,72 @@
+"""`timeball deploy` and `schedule declare`, against a node in virtual time."""
+
+import sys
+from datetime import timedelta
+from types import ModuleType
+
+import pytest
+
+from support.commands_on_files import timeball
+from timeball.client import App, Every
+
+APPLY = pytest.mark.parametrize("command", ["deploy apply", "schedule declare"])
+
+
+def run(words, code=0):
+    return timeball(*words.split(), "--url", "http://127.0.0.1:1", code=code)
+
+
+@pytest.fixture
+def checkout(cluster, monkeypatch):
+    """Make the module `shop` one release of an app."""
+
+    def checkout(version=None, limit=5, seconds=1, schedules=("report",), max_runs=None):
+        module = ModuleType("shop")
+        module.app = app = App("shop", version=version)
+        app.queue("default", max_concurrency=limit)
+        app.limit("api", max_concurrency=limit)
+        every = Every(interval_ms=seconds * 1_000, max_runs=max_runs)
+        for name in schedules:
+            app.task(name=name, schedule=every)(lambda: None)
+        monkeypatch.setitem(sys.modules, "shop", module)
+
+    return checkout
+
+
+@APPLY
+def test_deploy_keeps_cancellations_and_edits_unless_they_are_reset(
+    cluster, checkout, jobs, command
+):
+    checkout(schedules=("cancelled", "edited"))
+    run(f"{command} shop")
+    cluster.client().cancel(jobs()["default.cancelled"].job_id)
+    cluster.client().update_job(jobs()["default.edited"].job_id, priority=1)
+    run(f"{command} shop --prune")
+    assert {name: job.priority for name, job in jobs().items()} == {"default.edited": 1}
+    assert "no schedule 'cancelled'" in run(f"{command} shop --reset cancelled", code=2)
+    run(f"{command} shop --reset default.cancelled")
+    assert [job.priority for job in jobs().values()] == [5, 1]
+    run(f"{command} shop --reset default.edited")
+    assert [job.priority for job in jobs().values()] == [5, 5]
+
+
+@APPLY
+def test_deploy_does_not_restart_a_finished_schedule(cluster, checkout, jobs, command):
+    checkout(max_runs=1)
+    run(f"{command} shop")
+    cluster.advance(timedelta(seconds=1))
+    (lease,) = cluster.client().claim(worker="w").executions
+    cluster.client().complete(lease)
+    cluster.advance(timedelta(seconds=1))
+    assert not jobs()
+    assert "default.report ended" in run(f"{command} shop")
+    assert not jobs()
+
+
+@pytest.mark.parametrize("versions", [(None, None, None), ("1", "2", "1")])
+def test_apply_returns_to_earlier_code_at_once(cluster, checkout, jobs, versions):
+    for version, number in zip(versions, (1, 2, 1), strict=True):
+        checkout(version, limit=number, seconds=number)
+        run("deploy apply shop")
+        assert jobs()["default.report"].schedule.interval_ms == number * 1_000
+        assert cluster.client().limit("api").max_concurrency == number
