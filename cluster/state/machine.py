@@ -31,8 +31,9 @@ from timeball.cluster.state.apply import (
     receipts,
     rewind,
     timetables,
+    waits,
 )
-from timeball.cluster.state.apply.durable import backpressure, overdraft, pins
+from timeball.cluster.state.apply.durable import backpressure, deadlocks, overdraft, pins, replies
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
 from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
@@ -180,6 +181,9 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     store.level = operation.level
     if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
         queues.drop_default_bursts(store)
+    if operation.current < feature_levels.WAIT_RULES <= operation.level:
+        replies.wake_stranded(store)
+        deadlocks.fail_existing_cycles(store)
     _start_features(store)
     return True
 
@@ -344,6 +348,10 @@ class StateMachine(StateReader):
     def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
         """Return the keys of named limits that do not allow a scheduled execution's next lease."""
         return limit_usage.obstacles_of(self._store, execution, now_ms)
+
+    def awaited_by(self, execution: Execution) -> list[Execution]:
+        """Return the unfinished executions whose end or reply an execution waits for."""
+        return waits.awaited_executions(self._store, execution)
 
     def reuses_key(self, new: NewJob) -> bool:
         """Return whether a different request holds this job's idempotency key."""

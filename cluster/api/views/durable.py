@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.http.messages import Format
+from timeball.cluster.state.apply.waits import pending_calls
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.streams import Streams
@@ -198,11 +199,8 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
     table = execution.table
     if table is None or not (table.suspended or execution.is_idle):
         return None
-    if execution.is_idle:
-        pending = [x for x in table.checkpoints.values() if x.status is CheckpointStatus.PENDING]
-    elif table.waiting_for:
-        pending = [table.checkpoints[name] for name in table.waiting_for]
-    else:
+    pending = pending_calls(execution)
+    if table.suspended and not pending:
         return [messages.Wait(kind="snooze", until_at=render_timestamp(execution.due_ms))]
     return [
         messages.Wait(

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import endings, tables
-from timeball.cluster.state.apply.durable.replies import PREDECESSOR
 from timeball.cluster.state.apply.executions import finish_cancelled, request_cancel, reschedule
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -25,6 +24,7 @@ from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import INTERRUPTED, CheckpointStatus, Cleanup
+from timeball.cluster.state.schema.requests import PREDECESSOR
 from timeball.cluster.state.store import Store
 
 _INTERRUPTION: Final = AttemptError(INTERRUPTED)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.durable import replays, tables
+from timeball.cluster.state.apply.durable import replays, successors, tables
 from timeball.cluster.state.apply.executions import reschedule
 from timeball.cluster.state.apply.retention import delete_dead
 from timeball.cluster.state.model.events import EventKind
@@ -63,7 +63,7 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         return ItemResult.JOB_CANCELLED
     if expires_by(execution, max(store.log_time_ms, execution.due_ms)):
         return ItemResult.EXPIRED
-    if not store.keys.hold_again(job.id, store.log_time_ms):
+    if job.idempotency_key and not successors.hold_key_again(store, execution):
         return ItemResult.KEY_TAKEN
     if job.state is JobState.COMPLETED and job.recurrence is not None:
         store.events.of_job(job, EventKind.JOB_REOPENED)

@@ -10,8 +10,10 @@ clean-up gets its own time, and an attempt that succeeds before it can be stoppe
 
 from __future__ import annotations
 
-from timeball.cluster.state.apply import cancellation, jobs, timetables
+from timeball.cluster.state.apply import cancellation, jobs, timetables, waits
+from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.model.records import DEADLINE_EXCEEDED, Execution
+from timeball.cluster.state.schema.feature_levels import WAIT_RULES
 from timeball.cluster.state.schema.operations import CancelOverdue
 from timeball.cluster.state.store import Store
 
@@ -28,6 +30,9 @@ def cancel_overdue(store: Store, operation: CancelOverdue) -> list[int]:
 def cancel_if_overdue(store: Store, execution: Execution) -> bool:
     """Return whether this has cancelled an execution, which was looked up for a change."""
     if not 0 < store.deadlines.times.get(execution, 0) <= store.log_time_ms:
+        return False
+    if store.level >= WAIT_RULES and waits.delays_deadline(store, execution):
+        start_deadline(store, execution)  # another has got ahead of it since
         return False
     execution.reason = DEADLINE_EXCEEDED
     if execution.job.recurrence is None:

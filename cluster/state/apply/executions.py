@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
-from timeball.cluster.state.apply.durable import endings, idle, tables, waiters
+from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
@@ -178,11 +178,7 @@ def finish(
     move(execution, event, target)
     execution.finished_ms = store.log_time_ms
     if job.recurrence is not None:
-        _leave_line(store, job, job.recurrence, execution)
-    elif store.debounced.count and job.options.debounce is not None:
-        unblocked = store.debounced.remove(execution)
-        if unblocked is not None and unblocked.state is _SCHEDULED:
-            store.touched.append(unblocked)
+        _leave_line(store, job.recurrence, execution)
     execution.size = execution_bytes(execution)
     if target is _DEAD:
         store.memory.dead += execution.size
@@ -205,10 +201,14 @@ def finish(
             counts.total_cancelled += 1
     store.touched.append(execution)
     store.events.moved(execution, event, execution.reason)
-    if execution.table is not None:
-        endings.execution_ended(store, execution)
-    if store.durable.waiters:
-        waiters.execution_ended(store, execution)
+    if (
+        execution.table is not None
+        or job.recurrence is not None
+        or store.debounced.count
+        or store.durable.waiters
+        or store.durable.awaiting
+    ):  # or nothing can be waiting, and a plain job saves the call
+        _wake_waiters(store, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (
@@ -221,8 +221,24 @@ def finish(
         free_key_if_idle(store, job)
 
 
-def _leave_line(store: Store, job: Job, recurrence: Recurrence, execution: Execution) -> None:
-    """Remove an ended occurrence from its job's line, which may unblock the next."""
+def _wake_waiters(store: Store, ended: Execution) -> None:
+    """End each kind of wait for an execution that has ended or was withdrawn; see `waits`."""
+    job = ended.job
+    if job.recurrence is not None:
+        _touch_first_in_line(store, job, ended)
+    elif store.debounced.count and job.options.debounce is not None:
+        _give_turn(store, store.debounced.remove(ended), ended)
+    is_awaited = job.id in store.durable.awaiting and store.level >= feature_levels.WAIT_RULES
+    if ended.table is not None or is_awaited:
+        replies.announce(store, ended)
+    if ended.table is not None:
+        endings.execution_ended(store, ended)
+    if store.durable.waiters:
+        waiters.execution_ended(store, ended)
+
+
+def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> None:
+    """Remove an ended occurrence from its job's line."""
     del recurrence.live[execution.nominal_ms]
     if store.level >= feature_levels.SCHEDULE_HEALTH:
         if execution.state is _SUCCEEDED:
@@ -231,18 +247,22 @@ def _leave_line(store: Store, job: Job, recurrence: Recurrence, execution: Execu
             recurrence.failures += 1
     if execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
-    _touch_first_in_line(store, job)
 
 
-def _touch_first_in_line(store: Store, job: Job) -> None:
+def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None) -> None:
     """Mark a job's first occurrence as touched, because it may have been blocked until now."""
     # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
     # The level decides because the number of touched records sets the pace of retention.
     if job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL:
         return
-    first = first_in_line(job)
+    _give_turn(store, first_in_line(job), ended)
+
+
+def _give_turn(store: Store, first: Execution | None, ended: Execution | None) -> None:
     if first is not None and first.state is _SCHEDULED:
         store.touched.append(first)
+        if first.job.options.deadline_ms:
+            tables.begin_turn(store, first, ended)
 
 
 def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
@@ -335,7 +355,10 @@ def withdraw(store: Store, execution: Execution) -> None:
     del executions[execution.nominal_ms]
     store.touched.append(execution)
     store.events.moved(execution, TransitionEvent.WITHDRAW, "")
-    waiters.execution_ended(store, execution)
+    if store.level >= feature_levels.WAIT_RULES:
+        _wake_waiters(store, execution)
+    else:
+        waiters.execution_ended(store, execution)
 
 
 def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:

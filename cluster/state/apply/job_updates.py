@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
-from timeball.cluster.state.apply.durable.tables import start_deadline
+from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadline
 from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
@@ -209,6 +209,8 @@ def _change_one_shot(
     if nominal_ms != before_ms:  # the nominal time is part of the execution's identity
         store.events.of_execution(execution, EventKind.WITHDRAWN)
         execution.nominal_ms = nominal_ms
+        if execution.table is not None:
+            execution.table.expiry_from_ms = 0
         if not execution.suspended:  # or it still waits for the job that had its key
             execution.due_ms = nominal_ms
         if store.level >= feature_levels.TIME_REPAIR:
@@ -263,6 +265,8 @@ def _change_recurring(
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:
     reset_to_present(store, job, recurrence, jitter_offset(job.id, timetable.jitter_ms))
     recurrence.timetable = timetable
+    for execution in recurrence.live.values():
+        begin_turn(store, execution)
 
 
 def _pin_started_definitions(

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.durable.tables import start_deadline
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
@@ -67,11 +68,16 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     options, next_ms = job.options, max(execution.due_ms, now_ms)
     if delay_ms >= 0 and execution.suspended and not execution.token:
         next_ms = now_ms + delay_ms  # it has no due time while it waits for its predecessor
-    if delay_ms >= 0 and options.expires_after_ms:  # it counts from the nominal time, which stays
+    table = execution.table
+    turn_ms = 0 if table is None else table.expiry_from_ms
+    has_turn = turn_ms > 0 or waits.delays_expiry(store, execution)
+    if delay_ms >= 0 and options.expires_after_ms and not has_turn:  # the nominal time stays
         by_ms = min(next_ms + options.expires_after_ms, MAX_TIME_MS)
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
     began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
+    if table is not None:
+        table.expiry_from_ms = min(turn_ms, next_ms)
     start_deadline(store, execution, min(began_ms, now_ms if execution.token else next_ms))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, cancellation
+from timeball.cluster.state.apply.durable import deadlocks, tables
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
@@ -225,6 +226,10 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     elif rule == BUFFER_ONE:
         if any(origin_of(other) is not Origin.BACKFILL for other in (ahead + behind)[1:]):
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
+        elif ahead and store.level >= feature_levels.WAIT_RULES:  # it now waits for its turn
+            store.will_change(execution)
+            tables.start_deadline(store, execution)
+            deadlocks.fail_deadlocked_calls(store, ahead[0])
     else:
         for other in [*ahead, execution] if behind else ahead:
             _supersede(store, other)

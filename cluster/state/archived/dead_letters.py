@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from timeball.cluster.state.apply import budget, dead_letters
-from timeball.cluster.state.apply.durable import replays
+from timeball.cluster.state.apply.durable import replays, successors
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.apply.workflows import scheduled
 from timeball.cluster.state.indexes.fifo import Fifo
@@ -306,7 +306,7 @@ def _put_back(
     if _has_expired(store, letter):
         return ItemResult.EXPIRED
     key = letter.held_key if stored is None else store.keys.kept(job.id)
-    if key is not None and _is_taken(store, key):
+    if successors.is_key_taken(store, execution, key):
         return ItemResult.KEY_TAKEN
     if stored is None:
         _put_job_back(store, job, key)
@@ -329,11 +329,6 @@ def _has_expired(store: Store, letter: DeadLetter) -> bool:
     if letter.origin is Origin.BACKFILL:  # which its job does not know yet; see `expiry`
         return NEVER_MS < execution.job.options.expires_ms <= now_ms
     return expires_by(execution, now_ms)
-
-
-def _is_taken(store: Store, key: IdempotencyKey) -> bool:
-    holder = store.keys.find(key.name, store.log_time_ms)
-    return holder is not None and holder is not key
 
 
 def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:

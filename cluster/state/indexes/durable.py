@@ -101,6 +101,14 @@ class DurableIndex:
             if not by_id:
                 del self.awaiting[job]
 
+    def all_waiters(self) -> list[Execution]:
+        """Return those that wait for a job or a reply, in the same order on every node."""
+        found = {one for one in self._awaited if one.table is not None and one.table.awaited}
+        for by_id in self.awaiting.values():
+            for group in by_id.values():
+                found.update(group)
+        return sorted(found, key=lambda one: (one.job.id, one.nominal_ms))
+
     def add_waiter(self, waiter: Execution, job_id: int) -> None:
         """Record that an unfinished execution waits for a job that is not its child."""
         self.waiters.setdefault(job_id, set()).add(waiter)

@@ -48,6 +48,7 @@ _AWAITED_BYTES: Final = 800
 _USE_BYTES: Final = 250
 _LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS, _LEVEL_12_FIELDS = 11, 14, 20, 21
 _LEVEL_13_FIELDS: Final = 23
+_LEVEL_14_FIELDS: Final = 26
 _LEVEL_7_CHECKPOINT_FIELDS: Final = 12
 _PENDING: Final = CheckpointStatus.PENDING
 
@@ -137,6 +138,8 @@ class ExecutionTable:
         """The time from which the job's deadline counts; 0 for the nominal time."""
         self.pause: Pause | None = None
         self.pin: Pin | None = None
+        self.expiry_from_ms = 0
+        """The time from which `expires_after_ms` counts; 0 for the nominal time."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -167,6 +170,7 @@ class ExecutionTable:
             self.deadline_from_ms,
             self.pause,
             self.pin,
+            self.expiry_from_ms,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -178,7 +182,7 @@ class ExecutionTable:
         checkpoints = [_stored_checkpoint(one) for one in checkpoints]
         fields = (generation, checkpoints, *rest)
         if any(fields[_LEVEL_13_FIELDS:]):
-            return fields
+            return fields if any(fields[_LEVEL_14_FIELDS:]) else fields[:_LEVEL_14_FIELDS]
         if self.activity or self.continues:
             return fields[:_LEVEL_13_FIELDS]
         if self.streams is not None:
@@ -213,6 +217,7 @@ class ExecutionTable:
         table.activity = record.activity
         table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
         table.pin = record.pin
+        table.expiry_from_ms = record.expiry_from_ms
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -225,6 +230,7 @@ class ExecutionTable:
         if self.pause is not None and self.pause.since_ms > now_ms:
             self.pause = replace(self.pause, since_ms=now_ms)
         self.deadline_from_ms = min(self.deadline_from_ms, now_ms)
+        self.expiry_from_ms = min(self.expiry_from_ms, now_ms)
 
     @property
     def size(self) -> int:
@@ -250,6 +256,11 @@ class ExecutionTable:
     def unread_names(self) -> Iterable[str]:
         """The distinct names of the unread messages."""
         return self._mailbox.keys()
+
+    @property
+    def has_messages(self) -> bool:
+        """Whether any message is unread or was received."""
+        return bool(self._message_ids)
 
     def warn(self, text: str) -> None:
         """Add a warning, unless it is there."""

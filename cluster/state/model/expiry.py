@@ -34,7 +34,8 @@ def expires_ms(execution: Execution) -> int:
     at_ms, after_ms = options.expires_ms, options.expires_after_ms
     # A backfill is requested long after its nominal time.
     if after_ms and origin_of(execution) is not Origin.BACKFILL:
-        by_ms = execution.nominal_ms + after_ms
+        from_ms = 0 if table is None else table.expiry_from_ms
+        by_ms = (from_ms or execution.nominal_ms) + after_ms
         return min(at_ms, by_ms) if at_ms else by_ms
     return at_ms
 

@@ -62,6 +62,12 @@ def place_in_line(execution: Execution) -> tuple[int, int, int, int]:
     return rank, execution.due_ms, execution.sequence, execution.nominal_ms
 
 
+def was_ahead(ended: Execution, waiting: Execution) -> bool:
+    """Return whether an execution that has just ended was ahead of another in their line."""
+    is_earlier = (ended.due_ms, ended.sequence) < (waiting.due_ms, waiting.sequence)
+    return ended.token > 0 or (is_earlier and not waiting.token)
+
+
 def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
     """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
     history = recurrence.history

@@ -225,6 +225,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deadline_from_ms: int = 0  # feature level 14, like the next
     pause: Pause | None = None
     pin: Pin | None = None  # feature level 14
+    expiry_from_ms: int = 0  # feature level 16
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

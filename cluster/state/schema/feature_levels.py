@@ -122,6 +122,11 @@ WAITING_HOLDERS: Final = 15  # they keep the overdraft neither from senders nor 
 BOUNDED_SMALL_STREAMS: Final = 15  # beyond the allowance of their queue, they share a reserve
 CONTROL_RESERVE: Final = 15  # debts leave room for holds, pauses and new named limits
 
+WAIT_RULES: Final = 16  # every end wakes its waiters; turns delay deadlines; more cycles are found
+REPLAYED_KEYS: Final = 16  # a replay never overlaps with the job that gets its key's messages
+COPIED_REPLIES: Final = 16  # a task that has asked gets a copy
+RESUMED_OVERDUE: Final = 16  # a replay resumes the children and steps that missed their deadlines
+
 AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules in an outbox
 AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops
 AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started

@@ -21,6 +21,8 @@ IS_CLOSED: Final = b"\xc3"
 IS_OPEN: Final = b"\xc2"
 """The values of a `CLOSE`: true and false in MessagePack."""
 AWAITS_PREFIX: Final = "$reply/"
+PREDECESSOR: Final = "$predecessor"
+"""The name of a new job's wait for the end of the one that had its key."""
 KEPT_PREFIX: Final = "$kept-"
 """Starts the name of a reply that an earlier generation has made."""
 KEPT_REPLIES: Final = 1_000

@@ -71,7 +71,7 @@ RULES = (
         "awaited-jobs-form-a-cycle",
         "The wait that closes a cycle of jobs fails.",
         "cluster/state/apply/durable/deadlocks.py::fail_deadlocked_calls",
-        " or store.durable.waiters",
+        " or index.waiters or store.level >= WAIT_RULES",
         "",
         ["test_the_wait_that_closes_a_cycle_fails"],
     ),

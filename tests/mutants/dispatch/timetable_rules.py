@@ -124,7 +124,7 @@ ONE_AT_A_TIME = (
     Mutant(
         "overlap-slot-is-not-passed-on",
         "The end of one occurrence unblocks the next.",
-        "cluster/state/apply/executions.py::_touch_first_in_line",
+        "cluster/state/apply/executions.py::_give_turn",
         "store.touched.append(first)",
         "pass",
         ["test_overlap_slot_is_freed_however_the_active_run_ends"],

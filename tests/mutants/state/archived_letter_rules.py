@@ -55,7 +55,7 @@ RULES = (
         "rejected-letter-is-restored",
         "A letter whose key is taken stays out of memory.",
         f"{LETTERS}::_put_back",
-        "key is not None and _is_taken(store, key)",
+        "successors.is_key_taken(store, execution, key)",
         "False",
         REPLAY_RULES,
     ),

@@ -60,8 +60,8 @@ RULES = (
     Mutant(
         "next-debounced-run-is-forgotten",
         "The leader learns that a debounced job may run when the earlier one ends.",
-        "cluster/state/apply/executions.py::finish",
-        "store.touched.append(unblocked)",
+        "cluster/state/apply/executions.py::_give_turn",
+        "store.touched.append(first)",
         "pass",
         ["test_run_for_submits_during_a_run_starts_when_that_one_ends"],
     ),

@@ -41,17 +41,17 @@ RULES = (
     Mutant(
         "replay-makes-a-second-holder",
         "A dead letter whose key another job has is not replayed.",
-        f"{KEYS}::IdempotencyKeys.hold_again",
-        "if self.find(record.name, now_ms) is not None:",
+        "cluster/state/apply/durable/successors.py::hold_key_again",
+        "if is_key_taken(store, dead, key):",
         "if False:",
         ["test_dead_letter_is_not_replayed_while_another_job_holds_its_key"],
     ),
     Mutant(
         "replay-holds-no-key",
         "A dead letter that is replayed holds its key again.",
-        f"{KEYS}::IdempotencyKeys.hold_again",
-        "        self.hold(record)\n",
-        "",
+        "cluster/state/apply/durable/successors.py::hold_key_again",
+        "keys.hold(key)",
+        "pass",
         ["test_dead_letter_replay_reacquires_its_unique_key"],
     ),
     Mutant(

@@ -31,11 +31,11 @@ def steps(*lines: str, **jobs) -> list[StepDefinition]:
 
 
 class Driver:
-    def __init__(self, **settings):
+    def __init__(self, level=SUPPORTED_LEVEL, **settings):
         self.machine = StateMachine()
         self.now_ms = 1_800_000_000_000
         self.events = []
-        self.apply(op.RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
+        self.apply(op.RaiseLevel(FIRST_LEVEL, level))
         self.configure(**settings)
 
     def configure(self, **settings):

@@ -2,7 +2,8 @@
 
 An execution is *stuck* if it waits only for jobs that are stuck, or if stuck holders have all
 the places of its concurrency key. Such a cycle closes when an execution suspends or its lease
-becomes idle, so that one is chosen: its calls fail, and their children are cancelled.
+becomes idle, so that one is chosen: its calls fail, and their children are cancelled. `waits` says
+which kinds of wait count.
 """
 
 from __future__ import annotations
@@ -11,13 +12,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.durable import endings, streams, tables, waiters
+from timeball.cluster.state.apply import waits
+from timeball.cluster.state.apply.durable import endings, streams, tables
+from timeball.cluster.state.apply.waits import RULES, WaitKind
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
-from timeball.cluster.state.schema.requests import awaited_by
+from timeball.cluster.state.schema.feature_levels import WAIT_RULES
 from timeball.cluster.state.store import Store
 
 _MAX_STEPS: Final = 20_000
@@ -32,32 +35,38 @@ _CYCLE: Final = AttemptError(
     "the job waits for this task in turn, directly, through other jobs or for a concurrency key; "
     "remove one of these waits, or give it a time limit",
 )
+_ASK_WARNING: Final = (
+    "deadlock: the wait for a reply was ended as timed out, because the asked job waits for this "
+    "task in turn, directly or through other jobs; reply first, or send a message instead of asking"
+)
+
+
+def fail_existing_cycles(store: Store) -> None:
+    """End the cycles that have closed unnoticed below the feature level `WAIT_RULES`."""
+    for waiter in store.durable.all_waiters():
+        if waiter.token:  # a successor cannot handle an error
+            fail_deadlocked_calls(store, waiter)
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
     """Check an execution that has just suspended or become idle."""
-    search = _Search(store, execution)
-    may_be_stuck = store.durable.keys.has_holders or store.durable.waiters
-    if not (may_be_stuck and search.has_stuck_calls(execution)):
+    search, index = _Search(store, execution), store.durable
+    may_be_stuck = index.keys.has_holders or index.waiters or store.level >= WAIT_RULES
+    has_calls = execution.suspended or execution.is_idle
+    if not (may_be_stuck and has_calls and search.has_stuck_waits(execution)):
         return
+    store.will_change(execution)
     error = _CYCLE if search.has_seen_waiter else _DEADLOCKED
-    table = tables.table_of(store, execution)
-    names = _waits_of(execution)
-    endings.abandon(store, [table.children[x] for x in names if x in table.children], ())
-    streams.discard_calls(store, execution, names)
-    for name in names:
-        failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=error)
-        tables.settle(store, execution, failed)
-
-
-def _waits_of(execution: Execution) -> list[str]:
-    """The log does not say what an idle lease waits for, so all that is pending counts."""
-    table = execution.table
-    if table is None:
-        return []
-    if not execution.is_idle:
-        return list(table.waiting_for)
-    return [x.name for x in table.checkpoints.values() if x.status is CheckpointStatus.PENDING]
+    calls = waits.pending_calls(execution)
+    endings.abandon(store, [call.child[0] for call in calls if call.child is not None], ())
+    streams.discard_calls(store, execution, [call.name for call in calls])
+    for call in calls:
+        if call.message:  # after a failure, a worker would wait for the reply again
+            tables.warn(store, execution, _ASK_WARNING)
+            ended = replace(call, status=CheckpointStatus.TIMED_OUT)
+        else:
+            ended = replace(call, status=CheckpointStatus.FAILED, error=error)
+        tables.settle(store, execution, ended)
 
 
 class _Search:
@@ -70,21 +79,19 @@ class _Search:
         self._steps = self._depth = 0
         self.has_seen_waiter = False
 
-    def has_stuck_calls(self, execution: Execution) -> bool:
-        table, names = execution.table, _waits_of(execution)
-        if table is None or not names:
-            return False
-        for name in names:
-            if (job_id := table.children.get(name)) is not None:
-                other = endings.child_of(self._store, job_id)
-            elif not execution.token and (earlier := awaited_by(table.checkpoints[name].message)):
-                other = endings.child_of(self._store, earlier.job)  # which had its key
-            else:
-                other = waiters.awaited_by(self._store, table.checkpoints[name])
-                self.has_seen_waiter |= other is not None
+    def has_stuck_waits(self, execution: Execution) -> bool:
+        is_waiting = False
+        for kind, other, is_timed in waits.waits_of(self._store, execution):
+            if other is None or is_timed or not self._follows(kind):
+                return False
+            self.has_seen_waiter |= kind in (WaitKind.JOB, WaitKind.REPLY)
             if not self._is_stuck(other):
                 return False
-        return True
+            is_waiting = True
+        return is_waiting
+
+    def _follows(self, kind: WaitKind) -> bool:
+        return self._store.level >= RULES[kind].forms_cycles
 
     def _has_stuck_key(self, execution: Execution) -> bool:
         store, job = self._store, execution.job
@@ -113,8 +120,10 @@ class _Search:
         count = len(self._assumed)
         self._assumed[execution] = None
         self._depth += 1
-        is_stuck = self.has_stuck_calls(execution) or (
-            not execution.is_idle and self._has_stuck_key(execution)
+        is_stuck = self.has_stuck_waits(execution) or (
+            not execution.is_idle
+            and self._follows(WaitKind.CONCURRENCY_KEY)
+            and self._has_stuck_key(execution)
         )
         self._depth -= 1
         while not is_stuck and len(self._assumed) > count:

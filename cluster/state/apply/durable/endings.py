@@ -13,8 +13,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.budget import may_grow
-from timeball.cluster.state.apply.durable.replies import announce, give_key_back
 from timeball.cluster.state.apply.durable.streams import discard_calls
+from timeball.cluster.state.apply.durable.successors import give_key_back
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState, has_failed
@@ -44,7 +44,6 @@ def execution_ended(store: Store, execution: Execution) -> None:
         abandon(store, table.children.values(), table.scope or store.scope)
     table.scope = ()
     give_key_back(store, execution)
-    announce(store, execution)
     link = table.parent
     if link is None:
         return

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.indexes.deadlines import counts_from_ms
 from timeball.cluster.state.model.durable import TABLE_BYTES, ExecutionTable, warning_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
-from timeball.cluster.state.model.requests import status_of
-from timeball.cluster.state.model.timetables import first_in_line
+from timeball.cluster.state.model.timetables import first_in_line, was_ahead
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.durable import (
@@ -26,7 +26,6 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
 )
 from timeball.cluster.state.schema.operations import Annotate
-from timeball.cluster.state.schema.requests import RequestStatus, awaited_by
 from timeball.cluster.state.store import Store
 
 _FAILURES = (CheckpointStatus.FAILED, CheckpointStatus.TIMED_OUT)
@@ -69,29 +68,13 @@ def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkp
 
 def settle_if_due(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:
     """End a wait whose deadline has come by log time, or whose reply has. Return it as stored."""
-    if has_outcome(store, checkpoint):
+    if waits.has_outcome(store, checkpoint):
         return settle(store, execution, replace(checkpoint, status=CheckpointStatus.DONE))
     if checkpoint.remaining_ms(store.log_time_ms) != 0:
         return checkpoint
     is_sleep = checkpoint.kind is CheckpointKind.SLEEP
     status = CheckpointStatus.DONE if is_sleep else CheckpointStatus.TIMED_OUT
     return settle(store, execution, replace(checkpoint, status=status))
-
-
-def has_outcome(store: Store, wait: Checkpoint) -> bool:
-    """Return whether a pending receive waits for a reply, or an end, that has come."""
-    awaited = awaited_by(wait.message) if wait.status is CheckpointStatus.PENDING else None
-    if awaited is None or store.level < feature_levels.REQUESTS:
-        return False
-    job = store.jobs.get(awaited.job)
-    if job is not None and isinstance(job.executions, Execution):  # it may have been rescheduled
-        asked: Execution | None = job.executions
-    else:
-        asked = store.execution(awaited.job, awaited.nominal_ms)
-    if asked is None or asked.state in TERMINAL:
-        return True
-    message_id = awaited.message_id
-    return bool(message_id) and status_of(asked, message_id) is not RequestStatus.PENDING
 
 
 def wake(store: Store, execution: Execution) -> None:
@@ -110,6 +93,7 @@ def resume(store: Store, execution: Execution) -> None:
     """Settle the deadlines that a claimed execution waited for. Its delivery then has them."""
     table = execution.table
     assert table is not None
+    begin_turn(store, execution)
     names = list(table.waiting_for)
     end_suspension(store, execution)
     for name in names:
@@ -140,17 +124,29 @@ def start_deadline(store: Store, execution: Execution, from_ms: int = 0) -> None
     """Count the job's deadline, if it has one, from `from_ms`, or else from when it can first run.
 
     That is the nominal time for most executions, which therefore need no table. The time is not
-    known yet for one that waits for the job that had its key.
+    known yet for one that waits for its turn.
     """
     if execution.job.options.deadline_ms and execution.state not in TERMINAL:
         due_ms = execution.nominal_ms if execution.suspended else execution.due_ms
         from_ms = from_ms or max(0 if execution.token else due_ms, store.log_time_ms)
-        is_successor = execution.suspended and not execution.token
-        if is_successor and store.level >= feature_levels.SUCCESSOR_DEADLINES:
-            from_ms = FOREVER_MS
         if from_ms != counts_from_ms(execution):
             table_of(store, execution).deadline_from_ms = from_ms
+        if waits.delays_deadline(store, execution):
+            table_of(store, execution).deadline_from_ms = FOREVER_MS
         store.deadlines.update(execution)
+
+
+def begin_turn(store: Store, execution: Execution, ended: Execution | None = None) -> None:
+    """Start the deadline of an execution that may have been waiting in a line, or behind `ended`.
+
+    A line's order changes with time and with replays, so not all that wait have `FOREVER_MS`.
+    """
+    if not execution.job.options.deadline_ms or store.level < feature_levels.WAIT_RULES:
+        return
+    was_behind = ended is not None and not waits.has_run(execution) and was_ahead(ended, execution)
+    if was_behind or counts_from_ms(execution) == FOREVER_MS:
+        store.will_change(execution)
+        start_deadline(store, execution)
 
 
 def end_pause(store: Store, execution: Execution) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable import backpressure, endings, overdraft, tables
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -31,14 +32,10 @@ UNKNOWN: Final = Ending(
 
 
 def awaited_by(store: Store, call: Checkpoint) -> Execution | None:
-    """Return the execution that a call waits for, if it is in memory and is not the call's child.
-
-    A one-shot job is found although it has been rescheduled.
-    """
+    """Return the execution that a call waits for, if it is in memory and is not its child."""
     if call.awaited is None:
         return None
-    job_id = call.awaited.job
-    return endings.child_of(store, job_id) or store.execution(job_id, call.awaited.nominal_ms)
+    return waits.find(store, call.awaited.job, call.awaited.nominal_ms)
 
 
 def new_wait(

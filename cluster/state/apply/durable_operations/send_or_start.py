@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.apply import budget, jobs
-from timeball.cluster.state.apply.durable import replies, tables
+from timeball.cluster.state.apply.durable import successors, tables
 from timeball.cluster.state.apply.durable.endings import child_of
 from timeball.cluster.state.apply.durable_operations import checkpoints
 from timeball.cluster.state.apply.receipts import find_receipt
@@ -18,7 +18,6 @@ from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, Idempot
 from timeball.cluster.state.model.durable import RECORD_BYTES, TABLE_BYTES, message_bytes
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import new_job_bytes
-from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.durable import Message, WriteStatus
@@ -53,7 +52,8 @@ def _is_valid(store: Store, new: NewJob) -> bool:
 
 
 def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created | Written:
-    key = _holder(store, operation.job)
+    new = operation.job
+    key = successors.held_key(store, new.queue, new.idempotency_key, jobs.name_of_key(new))
     if key is None:
         return _start(store, operation.job, message, None)
     holder = child_of(store, key.covering_job())
@@ -74,21 +74,6 @@ def _deliver(store: Store, operation: SendOrStart, message: Message) -> Created 
         store.keys.keep(held := IdempotencyKey(*head, UNTIL_ENDED))
         store.keys.hold(held)
     return Created(CreateStatus.MERGED, job.id, holder.nominal_ms)
-
-
-def _holder(store: Store, new: NewJob) -> IdempotencyKey | None:
-    """Return the key of an unfinished job. In the job's queue, a key of either scope counts."""
-    own, text = jobs.name_of_key(new), new.idempotency_key
-    for name in (own, (new.queue, text) if own == text else text):
-        key = store.keys.find(name, store.log_time_ms)
-        job = None if key is None else store.jobs.get(key.covering_job())
-        if job is None or (name != own and job.queue != new.queue):
-            continue
-        if job.recurrence is not None or any(
-            one.state not in TERMINAL for one in store.executions_of(job)
-        ):
-            return key
-    return None
 
 
 def _is_same_task(holder: Execution, operation: SendOrStart) -> bool:
@@ -119,7 +104,7 @@ def _start(
     tables.table_of(store, execution).add_message(message)
     store.recharge(execution)
     if predecessor is not None:
-        replies.start_after(store, execution, predecessor)
+        successors.start_after(store, execution, predecessor)
     return Created(CreateStatus.CREATED, execution.job.id, execution.nominal_ms)
 
 

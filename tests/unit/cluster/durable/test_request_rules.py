@@ -155,12 +155,12 @@ def test_repair_of_the_time_leaves_a_valid_expiry_on_runs_that_wait_without_an_e
     driver.suspend(run, "wait")
     driver.apply(op.RewindLogTime(present_ms))
     driver.reload()
-    assert successor.job.options.expires_ms == present_ms + 60_000
+    assert (successor.job.options.expires_ms, run.job.options.expires_ms) == (0, durable.FOREVER_MS)
 
 
-def test_successor_that_has_expired_while_it_waited_does_not_start(driver):
+def test_successor_does_not_start_after_its_absolute_expiry(driver):
     first = closed(driver)
-    second = recipient(driver, "second", options=Options(expires_after_ms=1_000))
+    second = recipient(driver, "second", options=Options(expires_ms=driver.now_ms + 1_000))
     driver.now_ms += 60_000
     driver.complete(first)
     driver.check()

@@ -1,0 +1,244 @@
+"""What each kind of wait means for wake-ups, deadlines, expiry and the search for cycles."""
+
+import pytest
+from msgspec.structs import replace
+
+from support.workflows.durable_driver import DurableDriver, identity
+from support.workflows.state_driver import JOB
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import durable
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.definitions import Debounce, Every, KeyRule, Options, Timetable
+from timeball.cluster.state.schema.durable import Activity, CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
+from timeball.cluster.state.schema.results import ItemResult
+
+KEY = {"idempotency_key": "k", "key_rule": KeyRule(until_ended=True)}
+LIMITED = Options(deadline_ms=5_000)
+DEBOUNCED = Options(deadline_ms=5_000, debounce=Debounce(b"d", 100))
+HOUR_MS = 3_600_000
+
+
+def recipient(driver, message_id, **job):
+    created = driver.apply(op.SendOrStart(replace(JOB, **KEY | job), "m", message_id, b"\x01", ""))
+    return driver.machine.execution(created.job, created.nominal_ms)
+
+
+def closed(driver):
+    run = recipient(driver, "first")
+    driver.receive(run, "first")
+    driver.receive(run, "close", CLOSE)
+    return run
+
+
+def is_overdue(driver, run, after_ms=0):
+    driver.now_ms += after_ms
+    return driver.apply(op.CancelOverdue([identity(run)])) == [1]
+
+
+def ask(driver, asker, asked, timeout_ms=-1):
+    driver.send(asked, "a")
+    driver.receive(asker, "wait", AwaitedReply(*identity(asked), "a").message, timeout_ms)
+
+
+def wait_for(driver, waiter, other):
+    awaited = durable.Awaited(*identity(other), (JOB.queue,))
+    driver.write(waiter, "wait", CheckpointKind.CALL, awaited=awaited)
+
+
+def status(run):
+    return run.table.checkpoints["wait"].status
+
+
+def debounced(driver):
+    first = driver.submit(options=DEBOUNCED)
+    driver.now_ms += 100
+    driver.lease(first)
+    return first, driver.submit(options=DEBOUNCED)
+
+
+def backfilled(driver, count=2):
+    timetable = Timetable((Every(HOUR_MS, 0),), overlap="skip")
+    job = driver.submit(options=LIMITED, timetable=timetable, first_ms=driver.now_ms + HOUR_MS).job
+    nominals = [HOUR_MS * (1 + number) for number in range(count)]
+    driver.apply(op.BackfillJob(job.id, job.version, nominals))
+    return [job.executions[nominal_ms] for nominal_ms in nominals]
+
+
+def buffered(driver):
+    timetable = Timetable((Every(1_000, 0),), overlap="buffer_one")
+    first = driver.submit(options=LIMITED, timetable=timetable, first_ms=driver.now_ms)
+    driver.lease(first)
+    return first, advance(driver, first.job)
+
+
+def advance(driver, job):
+    driver.now_ms, next_ms = job.planned_ms, job.planned_ms + 1_000
+    step = op.Advance(job.id, job.version, job.planned_ms, nominals=[next_ms], planned_ms=next_ms)
+    driver.apply(op.AdvanceTimetables([step]))
+    return job.executions[next_ms]
+
+
+def behind_a_cancelled_holder(driver, **job):
+    first = driver.submit(**KEY)
+    driver.lease(first)
+    driver.apply(op.CancelJobs([first.job.id]))
+    second = recipient(driver, "a", **job)
+    assert not driver.can_claim(second)
+    driver.fail(first)
+    return second
+
+
+def test_successor_starts_after_a_holder_that_was_cancelled_before_any_checkpoint(driver):
+    assert driver.can_claim(behind_a_cancelled_holder(driver))
+
+
+def test_upgrade_starts_stranded_successors_and_ends_existing_cycles():
+    driver = DurableDriver(level=15, keep_finished=0)
+    stranded = behind_a_cancelled_holder(driver, options=Options(expires_after_ms=1_000))
+    one, other = driver.submit(), driver.submit()
+    for asker, asked in ((one, other), (other, one)):
+        ask(driver, asker, asked)
+        driver.suspend(asker, "wait")
+    driver.now_ms += HOUR_MS
+    assert not any(map(driver.can_claim, (stranded, one, other)))
+    driver.reload()
+    driver.apply(op.RaiseLevel(15, 16))
+    assert list(map(driver.can_claim, (stranded, one, other))) == [True, True, False]
+    driver.check()
+
+
+@pytest.mark.parametrize("level", [15, 16])
+@pytest.mark.parametrize("within_queue", [False, True])
+def test_replayed_dead_letter_never_runs_beside_another_job_of_its_key(level, within_queue):
+    driver = DurableDriver(level=level)
+    first = closed(driver)
+    rule = KeyRule(until_ended=True, within_queue=within_queue)
+    second = recipient(driver, "second", key_rule=rule)
+    driver.fail(first)
+    driver.apply(op.RaiseLevel(15, 16))
+    driver.check()
+    assert driver.replay(first) == [ItemResult.KEY_TAKEN]
+    driver.complete(second)
+    assert driver.replay(first) == [ItemResult.ACCEPTED]
+    driver.check()
+    third = recipient(driver, "third")
+    assert not driver.can_claim(third)
+    driver.complete(first)
+    assert driver.can_claim(third)
+
+
+def test_replayed_predecessor_holds_its_key_against_an_enqueue(driver):
+    first, second = closed(driver), recipient(driver, "second")
+    driver.fail(first)
+    driver.complete(second)
+    driver.replay(first)
+    assert driver.submit(**KEY) is first
+
+
+@pytest.mark.parametrize("has_message", [False, True])
+def test_job_whose_key_has_a_window_is_replayed_only_while_no_other_has_it(driver, has_message):
+    first = driver.submit(idempotency_key="k")
+    if has_message:
+        recipient(driver, "first")
+    driver.fail(first)
+    second = recipient(driver, "second")
+    assert driver.replay(first) == [ItemResult.KEY_TAKEN]
+    driver.complete(second)
+    assert driver.replay(first) == [ItemResult.ACCEPTED]
+    assert recipient(driver, "third") is first
+
+
+@pytest.mark.parametrize("late_ms", [999, 1_000])
+@pytest.mark.parametrize("ahead_ms", [0, 10**10])
+def test_expires_after_of_a_successor_counts_from_when_it_can_run(driver, late_ms, ahead_ms):
+    first, present_ms = closed(driver), driver.now_ms
+    driver.now_ms += ahead_ms
+    second = recipient(driver, "second", options=Options(expires_after_ms=1_000))
+    driver.apply(op.RewindLogTime(present_ms))
+    driver.now_ms = present_ms + 60_000
+    driver.complete(first)
+    driver.reload()
+    driver.now_ms += late_ms
+    assert driver.can_claim(second) is (late_ms < 1_000)
+
+
+@pytest.mark.parametrize("line", [debounced, backfilled, buffered])
+@pytest.mark.parametrize("waited_ms", [3_000, 60_000])
+def test_deadline_counts_from_the_end_of_the_run_ahead(driver, line, waited_ms):
+    first, second = line(driver)
+    driver.lease(first)
+    assert not is_overdue(driver, second, waited_ms)
+    driver.check()
+    driver.complete(first)
+    assert not is_overdue(driver, second, 4_999)
+    assert is_overdue(driver, second, 1)
+
+
+@pytest.mark.parametrize("are_replayed", [False, True])
+def test_ten_runs_that_go_one_at_a_time_each_get_their_deadline(driver, are_replayed):
+    runs = backfilled(driver, 10)
+    if are_replayed:
+        for run in runs:
+            driver.fail(run)
+        driver.now_ms += 1
+        driver.replay(*reversed(runs))
+    for run in runs:
+        driver.lease(run)
+        driver.now_ms += 4_000
+        assert driver.apply(op.CancelOverdue(list(map(identity, runs)))) == [0]
+        driver.complete(run)
+    assert {run.state for run in runs} == {ExecutionState.SUCCEEDED}
+
+
+def test_skipped_later_run_does_not_extend_a_deadline(driver):
+    (run,) = backfilled(driver, 1)
+    driver.now_ms += 4_000
+    driver.apply(op.TriggerJob(job=run.job.id, request_id=""))
+    assert is_overdue(driver, run, 1_000)
+
+
+def test_deadline_starts_when_an_edit_allows_runs_to_overlap(driver):
+    _, second = backfilled(driver)
+    driver.now_ms += 3_000
+    timetable = replace(second.job.timetable, overlap="allow")
+    driver.apply(op.UpdateJob(second.job.id, 0, op.Change(timetable=timetable)))
+    assert driver.machine.deadlines.times[second] == driver.now_ms + 5_000
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.parametrize(("first", "last"), [(ask, ask), (ask, wait_for), (wait_for, ask)])
+def test_cycle_with_a_request_ends_the_wait_that_closes_it(driver, first, last, is_idle):
+    one, other = driver.submit(), driver.submit()
+    for wait, run, target in ((first, one, other), (last, other, one)):
+        wait(driver, run, target)
+        if is_idle:
+            driver.write(run, "$watch", activity=Activity.IDLE)
+        else:
+            driver.suspend(run, "wait")
+    assert status(one) is CheckpointStatus.PENDING
+    assert status(other) is (CheckpointStatus.TIMED_OUT if last is ask else CheckpointStatus.FAILED)
+    assert any("deadlock" in text for text in other.table.warnings) is (last is ask)
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_request_with_a_time_limit_or_a_reply_is_part_of_no_cycle(driver, is_answered):
+    one, other = driver.submit(), driver.submit()
+    ask(driver, one, other, -1 if is_answered else 5_000)
+    driver.write(one, "$watch", activity=Activity.IDLE)
+    if is_answered:
+        driver.write(other, "reply", message="$replied/a")
+    wait_for(driver, other, one)
+    driver.suspend(other, "wait")
+    assert status(other) is CheckpointStatus.PENDING
+
+
+@pytest.mark.parametrize("line", [debounced, backfilled, buffered])
+def test_run_that_waits_for_the_one_behind_it_gets_an_error(driver, line):
+    first, second = line(driver)
+    wait_for(driver, first, second)
+    driver.suspend(first, "wait")
+    if line is buffered:
+        advance(driver, first.job)
+    assert status(first) is CheckpointStatus.FAILED
+    assert first.table.checkpoints["wait"].error.error_type == durable.DEADLOCK
