@@ -102,7 +102,9 @@ class _Batch(Generic[E]):
                 return
             request = self._request = self._request or self._new_request(client)
             try:
-                self._settle(await self._results(client, request.call), request.places)
+                left_ms = self.left_ms(client)
+                results = await send_batch(client, request.call, left_ms, self._maybe_applied)
+                self._settle(results, request.places)
             except errors.TimeballError as error:
                 raise_if_injected(error)
                 if not _is_rejection(error):
@@ -122,19 +124,6 @@ class _Batch(Generic[E]):
 
     def _note_lost(self) -> None:
         self._maybe_applied = True
-
-    async def _results(self, client: BaseClient, call: HttpCall[JobsCreated]) -> list[JobCreated]:
-        """Send a request. While a lost one may yet arrive and find room, repeat it."""
-        while True:
-            results = (await client._call(call, self.left_ms(client))).results
-            problems = [one.problem for one in results if one.problem is not None]
-            full = [errors.from_problem(one) for one in problems if one.status == 429]
-            if not (self._maybe_applied and full and len(problems) == len(results)):
-                return results
-            pause_ms = max(full[0].retry_after_ms, client._policy.backoff.base_ms)
-            if pause_ms >= self.left_ms(client):
-                raise errors.OutcomeUnknown(_REFUSED + full[0].detail)
-            await client._transport.drive(pausing(pause_ms))
 
     def _settle(self, results: list[JobCreated], places: list[int]) -> None:
         for place, result in zip(places, results, strict=True):
@@ -177,6 +166,42 @@ class _Batch(Generic[E]):
                 for later in lost.places[index + 1 :]:
                     del self.outcomes[later]
                 return
+
+
+async def send_batch(
+    client: BaseClient, call: HttpCall[JobsCreated], timeout_ms: int, was_lost: bool = False
+) -> list[JobCreated]:
+    """Send a batch of creates. While a lost request may yet arrive and find room, repeat it.
+
+    The cluster need not remember a batch of which it has refused every job.
+    """
+
+    def note_lost() -> None:
+        nonlocal was_lost
+        was_lost = True
+        if call.on_lost is not None:
+            call.on_lost()
+
+    now_ms, watched = client._policy.now_ms, call._replace(on_lost=note_lost)
+    deadline_ms = now_ms() + timeout_ms
+    while True:
+        try:
+            results = (await client._call(watched, deadline_ms - now_ms())).results
+        except (errors.Overloaded, errors.StorageFull, errors.Unavailable) as error:
+            raise_if_injected(error)
+            if was_lost:
+                raise errors.OutcomeUnknown(_REFUSED + error.detail) from error
+            raise
+        if not was_lost or any(one.problem is None for one in results):
+            return results
+        refusals = [errors.from_problem(one.problem) for one in results if one.problem is not None]
+        full = [x for x in refusals if isinstance(x, errors.Overloaded | errors.QueueDraining)]
+        if not full:
+            return results
+        pause_ms = max(full[0].retry_after_ms, client._policy.backoff.base_ms)
+        if isinstance(full[0], errors.QueueDraining) or now_ms() + pause_ms >= deadline_ms:
+            raise errors.OutcomeUnknown(_REFUSED + full[0].detail)
+        await client._transport.drive(pausing(pause_ms))
 
 
 def _is_rejection(error: errors.TimeballError) -> bool:

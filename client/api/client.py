@@ -15,7 +15,7 @@ from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
 from timeball.client.api.base import Environment, Transport, loop_ms
-from timeball.client.api.batching import LoopBatcher, ThreadBatcher
+from timeball.client.api.batching import LoopBatcher, ThreadBatcher, send_batch
 from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
@@ -200,7 +200,7 @@ class Client(
             cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
             pin: The name of an app, to keep each execution on the version of it that began it.
             batch: Has the job delivered together with others; `App.batch` sets it.
-            hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
+            hold_key: Whether it keeps its `concurrency_key` from its first start until it ends.
             limits: Named limits that must all allow an attempt, such as `[tenant.key("acme")]`.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
@@ -273,4 +273,4 @@ class Client(
         call = HttpCall(
             "POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE
         )
-        return (await self._call(call)).results
+        return await send_batch(self, call, self.timeout_ms)

@@ -381,7 +381,9 @@ def _rejection_error(
     from_proxy = type(error) is errors.TimeballError
     by_state = isinstance(error, errors.PreconditionFailed | errors.Conflict | errors.NotFound)
     by_key = isinstance(error, errors.ACCESS_ERRORS)  # it may have been revoked meanwhile
-    if not (from_proxy or by_key or (by_state and call.repeat is not Repeat.ALWAYS_SAFE)):
+    # A lost create may arrive after its queue has been resumed.
+    may_differ = call.repeat is not Repeat.ALWAYS_SAFE or isinstance(error, errors.QueueDraining)
+    if not (from_proxy or by_key or (by_state and may_differ)):
         return error
     unknown = errors.OutcomeUnknown(
         f"{call.method} {call.path} may have been applied by an attempt whose response was lost; "

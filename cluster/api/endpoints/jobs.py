@@ -213,8 +213,9 @@ async def _propose_batch(call: ApiCall) -> _PendingBatch:
         check_clock = parsed.slow or len(jobs) % _JOBS_PER_CLOCK_CHECK == 0
         if check_clock and time_slice.clock() >= time_slice.ends_s:
             await time_slice.yield_now()
-    for number, part in enumerate(_split(jobs)):
-        part_id, first_part = _part_id(request_id, number), request_id if number else ""
+    parts = list(_split(jobs))
+    for number, part in enumerate(parts):
+        part_id, first_part = _part_id(request_id, number), request_id if len(parts) > 1 else ""
         operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
         batch.proposed.append(call.proposer(sharing_settings(operation, services.state.level)))
         batch.sizes.append(len(part))

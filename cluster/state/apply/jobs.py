@@ -121,10 +121,15 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
         store.counters.duplicates += len(first_answer)
         return JobsCreated(first_answer, repeated=True)
     answer = _create_all(store, operation)
-    if any(created.status in _REMEMBERED for created in answer):
+    if any(created.status in _REMEMBERED for created in answer) or _is_part(store, operation):
         record = RememberedRequest(request_id, store.log_time_ms, answer, False, checksum)
         store.requests.add(record)
     return JobsCreated(answer)
+
+
+def _is_part(store: Store, operation: CreateJobs) -> bool:
+    """The refusals of a part are final, because another part of its batch may create jobs."""
+    return bool(operation.first_part) and store.level >= feature_levels.REMEMBERED_PARTS
 
 
 def _create_all(store: Store, operation: CreateJobs) -> list[Created]:

@@ -127,6 +127,11 @@ REPLAYED_KEYS: Final = 16  # a replay never overlaps with the job that gets its 
 COPIED_REPLIES: Final = 16  # a task that has asked gets a copy
 RESUMED_OVERDUE: Final = 16  # a replay resumes the children and steps that missed their deadlines
 
+LAST_RESORT: Final = 16  # a stalled queue lets executions through, and keeps no places for senders
+STREAM_DEBTS: Final = 16  # streams of any size share a larger reserve; one that is cut short warns
+ORDERED_KEYS: Final = 16  # `hold_key` holds from the first lease, also without a checkpoint
+REMEMBERED_PARTS: Final = 16  # a part of a batch is remembered although all its jobs were refused
+
 AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules in an outbox
 AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops
 AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started
