@@ -236,6 +236,10 @@ class Dispatcher:
         """Return how many due executions of a queue wait for room."""
         return 0 if self._scheduler is None else self._scheduler.ready.without_room.depth(queue)
 
+    def stalled_for_ms(self, queue: str) -> int:
+        """See `LastResort.stalled_for_ms`."""
+        return 0 if self._scheduler is None else self._scheduler.last_resort.stalled_for_ms(queue)
+
     def queues_without_room(self) -> list[str]:
         """Return the queues in which executions wait for room, by name."""
         gates = () if self._scheduler is None else self._scheduler.ready.without_room.gates

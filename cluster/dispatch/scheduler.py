@@ -23,6 +23,7 @@ from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.dispatch.declines import Declines
 from timeball.cluster.dispatch.interfaces import Context
+from timeball.cluster.dispatch.last_resort import LastResort
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
@@ -80,6 +81,7 @@ class Scheduler(SchedulerHooks):
         self.workers = WorkerRegistry(context.timers.monotonic_ms, context.state.draining_versions)
         self.ready = ReadyWork(context.settings.partitions, RoomBlocked(context.state))
         self.declines = Declines(self.ready, self.workers, max(self.now_ms(), 0), self.reschedule)
+        self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
             context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
@@ -125,6 +127,7 @@ class Scheduler(SchedulerHooks):
         self._runs.close()
         self.expirer.close()
         self._deadlines.close()
+        self.last_resort.close()
         self.leases.close()
         self._to_load.clear()
         self._places.clear()
@@ -163,9 +166,12 @@ class Scheduler(SchedulerHooks):
                 self._withdraw(record)
         if self.declines.waits:
             self.declines.applied(touched)
+        if self.limits.order.places:
+            self.limits.order.discard(touched)
         self._place(scheduled, now_ms)
         self.limits.applied(touched, queues)
-        if self.ready.without_room.gates or self._state.durable.shortages:
+        if self.last_resort.queues or self._state.durable.shortages:
+            self.last_resort.applied(touched)
             self.ready.without_room.applied(touched, leases.release)
             self._unblock(monotonic_ms)
         self.claims.deliver_due(now_ms)
@@ -174,6 +180,7 @@ class Scheduler(SchedulerHooks):
     def _unblock(self, monotonic_ms: int) -> None:
         """Make the executions ready that have waited for room, and have it now."""
         self.limits.push(self.ready.without_room.take_unblocked(monotonic_ms))
+        self.last_resort.advance(monotonic_ms)
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
         """Yield claim operations for the entry being built, with at most `room` executions."""
@@ -255,7 +262,11 @@ class Scheduler(SchedulerHooks):
         if execution.job.options is NO_OPTIONS and execution.table is None:
             return False
         blocker = self._state.debounce_blocker(execution)
-        return blocker is not None or self.expirer.watch(execution, now_ms) or execution.is_paused
+        if blocker is not None or self.expirer.watch(execution, now_ms):
+            return True
+        if execution.is_paused and execution.job.options.hold_key and not waits(execution):
+            self.limits.order.add(execution)
+        return execution.is_paused
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
@@ -384,10 +395,12 @@ class Scheduler(SchedulerHooks):
         step = self._settings.step
         self._enqueue_near_buckets(now_ms)
         self._load(now_ms, monotonic_ms)
+        if not (self.limits.order.is_loaded or self._to_load):
+            self.limits.order.finish_loading()
         self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
         more |= self.limits.advance(now_ms)
-        if self.ready.without_room.gates:
+        if self.last_resort.queues:
             self._unblock(monotonic_ms)
         self.planner.step(now_ms)
         self._deadlines.advance(now_ms)

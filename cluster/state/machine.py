@@ -243,6 +243,7 @@ _RULES: Final[dict[type, Rule]] = {
     operations.ConfigureQueue: queues.configure_queue,
     operations.SkipExpired: executions.skip_expired,
     operations.CancelOverdue: deadlines.cancel_overdue,
+    operations.LetThrough: overdraft.let_through,
     operations.SetPaused: pauses.set_paused,
     operations.RewindLogTime: _rewind_log_time,
     operations.Idempotent: _apply_once,
@@ -340,10 +341,13 @@ class StateMachine(StateReader):
         """Return how many executions with this need may run at once, if this one is among them."""
         return backpressure.capacity(self._store, execution, need)
 
-    def needed_by_holders(self) -> list[Execution]:
-        """Return the holders of the overdraft, and all executions that they wait for."""
-        holders = sorted(self._store.durable.holders, key=lambda one: one.sequence)
-        return overdraft.needed_by(self._store, holders)
+    def needed_by(self, waiting: list[Execution]) -> list[Execution]:
+        """Return these executions, and all that they wait for."""
+        return overdraft.needed_by(self._store, waiting)
+
+    def root_of(self, execution: Execution) -> Execution:
+        """Return the topmost ancestor that waits for an execution, or else the execution itself."""
+        return overdraft.root_of(self._store, execution)
 
     def limit_obstacles(self, execution: Execution, now_ms: int) -> list[Obstacle]:
         """Return the keys of named limits that do not allow a scheduled execution's next lease."""

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.gatekeeper import Gatekeeper
+from timeball.cluster.dispatch.claims.key_order import KeyOrder
 from timeball.cluster.dispatch.claims.lanes import MAX_BATCH_BYTES, LaneEntry
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
@@ -90,6 +91,11 @@ class QueueLimiter:
         """Whether the queue has a per-key concurrency limit."""
         configured = self._state.configured.get(self.queue)
         return configured is not None and configured.settings.max_concurrency_per_key > 0
+
+    def orders(self, job: Job) -> bool:
+        """Return whether a job gets its concurrency key in strict order; see `key_order`."""
+        configured = self._state.configured.get(self.queue) if job.options.hold_key else None
+        return configured is not None and configured.settings.max_concurrency_per_key == 1
 
     def refill_ms(self, now_ms: int) -> int | None:
         """Return when the rate limit has capacity again, or None if waiting would not help."""
@@ -176,6 +182,7 @@ class QueueLimits:
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
         self.gates = Gatekeeper(state, ready, self._has_key, self._is_awaited, max(now_ms(), 0))
+        self.order = KeyOrder(self.gates.key_changed)
         self._index = state.applied_index
         """The latest entry whose changes of named limits are known."""
 
@@ -194,6 +201,8 @@ class QueueLimits:
             job = execution.job
             if job.options is not NO_OPTIONS or execution.table is not None or limits_of(execution):
                 now_ms = now_ms or self._now_ms()
+                if job.options.hold_key:
+                    self.order.add(execution)
                 if (uses := uses_of(execution, now_ms)) or batch_size(execution) > 1:
                     if job.queue not in self._limiters:
                         self._limiters[job.queue] = QueueLimiter(self._state, job.queue)
@@ -318,7 +327,8 @@ class QueueLimits:
         for at, execution in enumerate(executions):
             key = execution.job.options.concurrency_key
             of_key[key] = of_key.get(key, 0) + 1
-            if at == room or of_key[key] > limiter.key_capacity(key, key_right(execution)):
+            is_stopped = at == room or limiter.orders(execution.job)
+            if is_stopped or of_key[key] > limiter.key_capacity(key, key_right(execution)):
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
@@ -389,6 +399,8 @@ class QueueLimits:
         job = execution.job
         limiter = self._limiters.get(job.queue)
         key = job.options.concurrency_key
+        if limiter is not None and limiter.orders(job) and self.order.is_behind(execution):
+            return False
         return limiter is None or limiter.key_capacity(key, key_right(execution)) > 0
 
     def _is_awaited(self, execution: Execution) -> bool:

@@ -57,7 +57,7 @@ class _Gate:
 
     def update(self, execution: Execution) -> None:
         self.needs_search = True
-        if execution.state not in HELD:
+        if execution.state not in HELD or execution.is_idle:
             self.running.pop(execution, None)
         table, task = execution.table, execution.job.options.task
         if execution.state in TERMINAL or (table is not None and table.waiting_for):
@@ -95,7 +95,9 @@ class RoomBlocked:
         """Process an entry. `release` ends the lease of a worker that waits in its slot."""
         is_new = self._index != self._state.applied_index
         self._index = self._state.applied_index
-        for execution, need, refused in self._state.durable.shortages if is_new else ():
+        for execution, need, refused, _ in self._state.durable.shortages if is_new else ():
+            if not need.size:
+                continue
             gate = self.gates.setdefault(execution.job.queue, _Gate())
             task = execution.job.options.task
             gate.needs[execution] = need
@@ -154,12 +156,13 @@ class RoomBlocked:
 
     def _lines(self, queue: str, gate: _Gate) -> Iterator[Iterable[Execution]]:
         """Yield those first that may have room when no other has."""
-        for holder in sorted(self._state.durable.holders, key=lambda one: one.sequence):
+        holders = sorted(self._state.durable.holders, key=lambda one: one.sequence)
+        for holder in holders:
             yield [holder] if holder in gate.blocked else []
             yield gate.families.get((holder.job.id,), ())
         if gate.needs_search:
             gate.needs_search = False
-            for needed in self._state.needed_by_holders():
+            for needed in self._state.needed_by(holders):
                 yield [needed] if needed in gate.blocked else []
         if self._state.workflows.running and (oldest := self._state.workflows.oldest_of(queue)):
             yield gate.families.get((oldest.id,), ())
@@ -202,5 +205,6 @@ def _has_stored(execution: Execution) -> bool:
 
 def _rank_of(execution: Execution, need: Need) -> _Line:
     """Those that are nearest to their end go first. Each task has its own room."""
-    job, progress = execution.job, _has_stored(execution) + has_waited(execution)
+    has_message = execution.table is not None and execution.table.unread > 0
+    job, progress = execution.job, _has_stored(execution) + (has_message or has_waited(execution))
     return -progress, -job.priority, need.size > SMALL_BYTES, need.is_result, job.options.task

@@ -13,6 +13,7 @@ from timeball.cluster.state.apply import notification_counts
 from timeball.cluster.state.apply.durable import endings, idle, replies, tables, waiters
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
 from timeball.cluster.state.model.records import (
@@ -141,7 +142,9 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     store.pending.add(due_ms, execution)
     if execution.attempts_used:
         store.retrying[execution] = None
-    if execution.table is not None and _keeps_key(store, execution.job, event):
+    if execution.job.options.hold_key and _keeps_key(store, execution, event):
+        if execution.table is None:
+            execution.table = ExecutionTable()
         store.durable.keys.add(execution)
     if event is TransitionEvent.REPLAY:
         store.durable.add_pinned(execution)
@@ -156,10 +159,11 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
         _touch_first_in_line(store, execution.job)
 
 
-def _keeps_key(store: Store, job: Job, event: TransitionEvent) -> bool:
+def _keeps_key(store: Store, execution: Execution, event: TransitionEvent) -> bool:
     """A dead letter has given up its key, so its replay waits like a new job."""
-    has_chosen = job.options.hold_key is True and event is not TransitionEvent.REPLAY
-    return has_chosen and has_limited_key(store, job)
+    if execution.table is None and store.level < feature_levels.ORDERED_KEYS:
+        return False
+    return event is not TransitionEvent.REPLAY and has_limited_key(store, execution.job)
 
 
 def finish(

@@ -18,6 +18,7 @@ class Need(NamedTuple):
     """The room that an execution needs to go on."""
 
     size: int
+    """0 if it is delivered as usual: only a message for it, or a further child, was refused."""
     is_result: bool = False
     """Its parent or its workflow keeps the bytes."""
     refused: int = 0
@@ -31,6 +32,7 @@ class Shortage(NamedTuple):
     need: Need
     refused: str = ""
     """The name of the checkpoint that was refused, if its worker must not repeat the write."""
+    is_message: bool = False
 
 
 class DurableIndex:
@@ -165,7 +167,7 @@ class DurableIndex:
         if table is not None:
             self.add_debt(execution, -table.debt)
             self.holders.pop(execution, None)
-            table.overdraws = False
+            table.overdraws = table.is_let_through = False
 
 
 def _awaited_replies(execution: Execution) -> set[tuple[int, str]]:

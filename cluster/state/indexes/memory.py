@@ -68,6 +68,12 @@ class MemoryAccount:
         """The room for new work. The debts of a full queue must not take that of the others."""
         return self.new_work_limit - self.used + min(self.debt, self.limit // _DEBT_PART)
 
+    @property
+    def has_room_for_debts(self) -> bool:
+        """Whether a full queue can grow further without stopping the new work of the others."""
+        is_uncounted = self.debt < self.limit // _DEBT_PART and self.used < self.limit
+        return is_uncounted or self.used < self.retention_limit
+
     def fits(self, size: int) -> bool:
         """Return whether work in progress may grow by this much."""
         return self.used + size <= self.limit

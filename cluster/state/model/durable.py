@@ -140,6 +140,8 @@ class ExecutionTable:
         self.pin: Pin | None = None
         self.expiry_from_ms = 0
         """The time from which `expires_after_ms` counts; 0 for the nominal time."""
+        self.is_let_through = False
+        """The last resort has allowed it one further child, or its result as a step."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -171,6 +173,7 @@ class ExecutionTable:
             self.pause,
             self.pin,
             self.expiry_from_ms,
+            self.is_let_through,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -218,6 +221,7 @@ class ExecutionTable:
         table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
         table.pin = record.pin
         table.expiry_from_ms = record.expiry_from_ms
+        table.is_let_through = record.is_let_through
         return table
 
     def rewind(self, now_ms: int) -> None:

@@ -226,6 +226,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pause: Pause | None = None
     pin: Pin | None = None  # feature level 14
     expiry_from_ms: int = 0  # feature level 16
+    is_let_through: bool = False  # feature level 16
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

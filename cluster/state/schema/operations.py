@@ -91,7 +91,7 @@ class CreateJobs(Operation, frozen=True, tag=1):
     request_id: str
     jobs: Sequence[NewJob]
     checksum: int = 0
-    first_part: str = ""  # with `checksum`: the batch's request id, if this is a later part of it
+    first_part: str = ""  # the batch's request id, if it is written in several parts
     shared: tuple[RetryPolicy | None, Options | None] | None = None
     """The retry policy and the options of every job, in place of its own (level 10)."""
 
@@ -1194,6 +1194,15 @@ class EarlyClaim(Operation, frozen=True, tag=151):
     queue: str
     claim: Claim
     woken: tuple[int, int] | None = None
+
+
+class LetThrough(Operation, frozen=True, tag=160):
+    """Give room to executions (job, nominal time) of stalled queues. Result: None."""
+
+    LEVEL = feature_levels.LAST_RESORT
+    ITEMS = "executions"
+
+    executions: Sequence[tuple[int, int]]
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -436,6 +436,22 @@ class Recorder:
             if created := self.machine.job(index * operations.NUMBERED_PER_ENTRY):
                 runs.append(created.executions)
 
+    def record_stalled_queues(self, count: int) -> None:
+        """Append entries in which a full queue lets jobs through, and plain jobs hold keys."""
+        limits = QueueChange(max_concurrency_per_key=1, max_bytes=12_000)
+        start = [SetBudget(Budget()), ConfigureQueue("stalled", -1, limits)]
+        self.apply(self.entries[-1][0] + 1, start)
+        for number in range(count):
+            index = self.entries[-1][0] + 1
+            job = NewJob("stalled", b"\xc0", options=Options(str(number), hold_key=True))
+            self.apply(index, [CreateJobs(f"stalled/{number}", [job], 1, "stalled")])
+            if created := self.machine.job(index * operations.NUMBERED_PER_ENTRY):
+                run = created.executions
+                name = (created.id, run.nominal_ms)
+                self.apply(index + 1, [Claim("w0", "", 5_000, [name])])
+                chosen = operations.LetThrough([name] * (number % 2))
+                self.apply(index + 2, [Release([(*name, run.token)]), chosen])
+
     def record_early_claims(self, count: int) -> None:
         """Append entries that also claim the job that they create, or the one that they wake."""
         rng, claim = self.rng, Claim("w0", "", 5_000, [])
@@ -1088,6 +1104,7 @@ def main() -> None:
     recorder.record_declared_tasks(30)
     recorder.record_requests()
     recorder.record_early_claims(30)
+    recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")

@@ -28,8 +28,10 @@ AMPLE: Final = 64
 """A queue with room for this many more values of a size is not short of room."""
 _OLDEST_WORKFLOW_BYTES: Final = 4 * 1024 * 1024
 """How far the oldest workflow of a queue may exceed the quota on its own."""
+_STREAM_RESERVE_PART: Final = 10
+"""The reserve of a queue's streams is at least the budget divided by this."""
 _SMALL_STREAMS_BYTES: Final = 1024 * 1024
-"""Streams up to this size have a reserve, so that a lowered limit does not cut them short."""
+"""Below the feature level `STREAM_DEBTS`, only streams up to this size have a reserve."""
 
 
 def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
@@ -50,7 +52,7 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
 
     It can neither suspend nor wait, so its queue may exceed its limit by as much as that leaves
     free for the others, besides its debts. This is no debt, so the margin stays for other writes.
-    Beyond that, small streams are charged as debts, up to a quarter of the overdraft.
+    A lowered limit may leave none of that, so there is also a reserve, which is charged as debts.
     """
     if store.level < feature_levels.UNINTERRUPTED_STREAMS or not store.memory.fits(size):
         return False
@@ -62,7 +64,10 @@ def overshoot(store: Store, execution: Execution, size: int) -> bool:
     beyond = size - budget.free_bytes(store, queue) - debts
     if beyond <= max(store.memory.free, overdraft_bytes // 2):
         return True
-    if not is_small or debts + size > overdraft_bytes // 4:
+    reserve = max(overdraft_bytes // 2, store.memory.limit // _STREAM_RESERVE_PART)
+    if store.level < feature_levels.STREAM_DEBTS:
+        reserve = overdraft_bytes // 4 if is_small else 0
+    if debts + size > reserve:
         return False
     table_of(store, execution)
     store.durable.add_debt(execution, size)
@@ -111,6 +116,12 @@ def refuse(store: Store, execution: Execution, size: int, name: str) -> ChangeSt
     return budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
 
 
+def note_refusal(store: Store, execution: Execution, size: int, is_message: bool = False) -> None:
+    """List a refused child or message for the last resort. It holds no execution back."""
+    if store.level >= feature_levels.LAST_RESORT:  # a shortage prevents an early claim
+        store.durable.shortages.append(Shortage(execution, Need(0, refused=size), "", is_message))
+
+
 def should_suspend(store: Store, execution: Execution, size: int) -> bool:
     """After a write, return whether as much again from every running execution may be refused."""
     queue, need = execution.job.queue, Need(size)
@@ -131,7 +142,8 @@ def capacity(store: Store, execution: Execution, need: Need) -> int:
     queue, size, table = execution.job.queue, need.size, execution.table
     if need.is_result and execution.job.id in store.workflows.steps_by_job:
         is_blocked = _step_verdict(store, execution, size) is ItemResult.NO_ROOM
-        return 0 if is_blocked else max(budget.reserve_bytes(store, queue) // size, 1)
+        least = bounds.MAX_SETTING if table is not None and table.is_let_through else 1
+        return 0 if is_blocked else max(budget.reserve_bytes(store, queue) // size, least)
     keeper = overdraft.parent_of(store, execution) if need.is_result else execution
     if keeper is None:
         return bounds.MAX_SETTING
@@ -170,6 +182,8 @@ def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
         return ItemResult.ACCEPTED
     workflow = index.steps_by_job[execution.job.id][0].workflow
     if workflow is not index.oldest_of(queue):
+        if fits_budget and execution.table is not None and execution.table.is_let_through:
+            return ItemResult.ACCEPTED
         is_awaited = not fits_budget and execution in store.durable.holders
         return ItemResult.RESULT_REFUSED if is_awaited else ItemResult.NO_ROOM
     quota = budget.quota_bytes(store, queue)
@@ -199,8 +213,10 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
         return ChangeStatus.FULL
     if counts is not None and not counts.can_add_requirements(requires, store.level):
         return ChangeStatus.TOO_MANY_REQUIREMENTS
-    if parent.table is not None and parent.table.children:
-        return budget.refusal(store, queue, 1, size)
+    if parent.table is not None and parent.table.children and not parent.table.is_let_through:
+        if (refusal := budget.refusal(store, queue, 1, size)) is not None:
+            note_refusal(store, parent, size)
+        return refusal
     if store.level < feature_levels.DRAINING_BUDGET or overdraft.writes_left(store, queue, size):
         return None
     if overdraft.may_hold(store, parent, size):

@@ -2,8 +2,8 @@
 
 What an execution stores beyond the limit is its debt, which ends with it. The debts of a queue
 share its margin. When that is used up, one execution *holds the overdraft*: it may fill its table.
-A child holds it together with its ancestors, which wait for it. Decision 0043 argues why this
-always drains.
+A child holds it together with its ancestors, which wait for it. If the holders do not end, the
+leader adds others (`let_through`). Decision 0043 argues why this always drains.
 
 Invariants of `store.durable`, after every operation:
 
@@ -12,7 +12,7 @@ Invariants of `store.durable`, after every operation:
 - An execution is in `holders` exactly if `table.overdraws` is set. Snapshots store only the
   tables, and the index is rebuilt from them.
 - An execution that has ended has no debt and is no holder. A suspension changes neither.
-- Only a write adds debt. A lowered quota or budget adds none, and removes no holder.
+- Only a write or `let_through` adds debt. A lowered limit adds none, and removes no holder.
 - The debt of a holder does not count against the margin, which stays available to the others.
 
 Example: a queue is at its limit and has a margin of 100 kB. A and B have stored checkpoints before,
@@ -39,9 +39,11 @@ from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStat
 from timeball.cluster.state.schema.feature_levels import (
     CONTROL_RESERVE,
     LARGE_VALUES,
+    LAST_RESORT,
     REQUESTS,
     WAITING_HOLDERS,
 )
+from timeball.cluster.state.schema.operations import LetThrough
 from timeball.cluster.state.schema.requests import awaited_by
 from timeball.cluster.state.store import Store
 
@@ -107,7 +109,8 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         is_woken = is_woken or any(has_waited(one) for one in line)
         allowed = 1 + is_woken + _leads_workflows(store, line[-1])
         rivals = [root for root in roots if root.job.queue == line[-1].job.queue]
-        allowed += _places_for_senders(store, rivals, line[-1].job.options.task)
+        if store.level < LAST_RESORT:
+            allowed += _places_for_senders(store, rivals, line[-1].job.options.task)
         if len(rivals) >= allowed:
             return False
     elif held is not execution and held in parents.values():
@@ -126,11 +129,11 @@ def _places_for_senders(store: Store, rivals: list[Execution], task: str) -> int
     Another execution of a waiting holder's task would probably wait too, so those share one place.
     """
     if store.level < WAITING_HOLDERS:
-        return int(store.level >= REQUESTS and any(_waits_for_message(one) for one in rivals))
+        return int(store.level >= REQUESTS and any(waits_for_message(one) for one in rivals))
     waiting = [
         root.job.options.task
         for root in rivals
-        if any(_waits_for_message(one) or _polls(store, one) for one in needed_by(store, [root]))
+        if any(waits_for_message(one) or _polls(store, one) for one in needed_by(store, [root]))
     ]
     return min(len(waiting) - max(waiting.count(task) - 1, 0), _MAX_WAITING)
 
@@ -154,12 +157,26 @@ def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = Fa
             _forgive(store, queue)
         return
     if not writes_left(store, queue, size) and may_hold(store, execution, 0, is_woken=is_woken):
-        for one in _with_ancestors(store, execution):
-            store.will_change(one)
-            table_of(store, one).overdraws = True
-            index.holders[one] = None
+        _hold(store, execution)
     table_of(store, execution)
     index.add_debt(execution, size)
+
+
+def let_through(store: Store, operation: LetThrough) -> None:
+    """Make executions holders, however many their queues have; see `dispatch.last_resort`."""
+    for job_id, nominal_ms in operation.executions:
+        execution = store.execution_to_change(job_id, nominal_ms)
+        if execution is not None and execution.state not in TERMINAL:
+            _hold(store, execution)
+            table_of(store, execution).is_let_through = True
+            store.durable.add_debt(execution, 1)  # or `release_paid` could come before its write
+
+
+def _hold(store: Store, execution: Execution) -> None:
+    for one in _with_ancestors(store, execution):
+        store.will_change(one)
+        table_of(store, one).overdraws = True
+        store.durable.holders[one] = None
 
 
 def _forgive(store: Store, queue: str) -> None:
@@ -210,7 +227,7 @@ def _is_awaited(store: Store, execution: Execution) -> bool:
     return any(execution.job.id in table_of(store, one).awaited.values() for one in waiters)
 
 
-def _waits_for_message(execution: Execution) -> bool:
+def waits_for_message(execution: Execution) -> bool:
     """Whether it is suspended for a message. Names with `$` are deadlines and replies."""
     return any(not name.startswith("$") for name in _awaited_messages(execution))
 
@@ -277,6 +294,11 @@ def parent_of(store: Store, execution: Execution, *, or_dead: bool = False) -> E
     if parent.state in TERMINAL and not (or_dead and parent.state is ExecutionState.DEAD):
         return None
     return parent if parent.table.children.get(link.checkpoint) == execution.job.id else None
+
+
+def root_of(store: Store, execution: Execution) -> Execution:
+    """Return the topmost ancestor that waits for an execution, or else the execution itself."""
+    return _with_ancestors(store, execution)[-1]
 
 
 def _with_ancestors(store: Store, execution: Execution) -> list[Execution]:

@@ -91,7 +91,10 @@ def _add(
         streams.append(one)
     streams.is_full = not fits
     _changed(store, execution, charged - streams.size)  # merged chunks take less
-    if not fits:
+    if not fits and store.level >= feature_levels.STREAM_DEBTS:  # also in a full queue
+        table_of(store, execution).warn(_FULL)
+        store.recharge(execution)
+    elif not fits:
         warn(store, execution, _FULL)
     return added
 

@@ -336,6 +336,7 @@ def _deliver(
     if not table.fits(store.level, size):
         return Written(WriteStatus.TABLE_FULL)
     if not backpressure.take_room(store, execution, size, is_woken=True):
+        backpressure.note_refusal(store, execution, size, is_message=True)
         refusal = budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
     return Written(WriteStatus.STORED, tables.settle(store, execution, received))

@@ -40,6 +40,7 @@ def call(
     child = jobs.create_accepted(store, new)
     pending = replace(pending, child=(child.job.id, child.nominal_ms))
     tables.add(store, parent, pending)
+    tables.table_of(store, parent).is_let_through = False
     _note_queue(store, parent, child)
     if child.state is not ExecutionState.SCHEDULED:  # it expired before it was due
         return settle_call(store, parent, pending.name, child)

@@ -128,6 +128,8 @@ class TasksChecker:
         """How many jobs continue each execution."""
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
+        self._let_through: set[str] = set()
+        """The topmost ancestors of the executions that the last resort has given room."""
 
     # --- what the tasks report -----------------------------------------------------------------
 
@@ -227,10 +229,12 @@ class TasksChecker:
         overshoot = excess - state.durable.debts.get(queue, 0)
         room = max(self._free_before, state.memory.free, self._overdraft_bytes // 2)
         self._overshoots[queue] = max(self._overshoots[queue], min(overshoot, room))
-        most = self._overshoots[queue] + self._overdraft_bytes // 4
+        most = self._overshoots[queue] + max(self._overdraft_bytes // 2, state.memory.limit // 10)
         return min(self._streamed_bytes(state, queue), most)
 
     def _check_quotas(self, index: int, state: StateMachine) -> None:
+        for root in (state.root_of(x) for x in state.durable.holders if x.table.is_let_through):
+            self._let_through.add(encode_execution_id(str(root.job.id), root.nominal_ms))
         for queue in (MAIN, HELPERS):
             configured, counts = state.configured.get(queue), state.queues.get(queue)
             quota = configured.settings.max_bytes if configured else 0
@@ -238,6 +242,7 @@ class TasksChecker:
                 continue
             self.counts["entries over a quota"] += 1
             most = quota + quota // 8 + self._overdraft_bytes  # both margins, and two holders
+            most += len(self._let_through & self.unfinished.keys()) * self._overdraft_bytes // 2
             most += self._allowance_of_streams(state, queue, counts.size - quota)
             if counts.size > most and queue not in self._over_quota:
                 self._over_quota.add(queue)

@@ -623,6 +623,35 @@ async def test_a_quota_that_is_lowered_far_below_its_queue_cuts_no_small_stream_
                 assert [item async for item in job.stream("out")] == ["x" * 10_000, "y"]
 
 
+@pytest.mark.parametrize(("count", "are_whole"), [(18, True), (26, False)])
+async def test_streams_under_a_lowered_quota_stay_whole_or_warn(monkeypatch, count, are_whole):
+    """All sizes are a tenth of those of streams of 0.9 MB in a budget of 100 MB."""
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", overdraft.OVERDRAFT_BYTES // 10)
+
+    @task(queue="talk")
+    async def writer() -> None:
+        await asyncio.sleep(5)
+        for _ in range(3):
+            await emit("x" * 30_000)
+        await asyncio.sleep(5)
+
+    async with VirtualCluster(temporary_store=False) as cluster:
+        client, group = cluster.client(), cluster._node.group
+        await group.commit.propose(SetBudget(Budget(10_000_000)))
+        for _ in range(5):
+            await client.create(queue="talk", payload="x" * 900_000, schedule=After(DAY))
+        for _ in range(count):
+            await writer.submit(client)
+        async with Worker(client, tasks=[writer], concurrency=count):
+            await cluster.advance(seconds=1)
+            await client.update_queue("talk", max_bytes=1_000)
+            await cluster.advance(seconds=8)
+            tables = [one.table for one in group.state.leased.values()]
+    is_cut = [table.stream_bytes < 90_000 for table in tables]
+    assert (len(tables), any(is_cut)) == (count, not are_whole)
+    assert [bool(table.warnings) for table in tables] == is_cut
+
+
 async def test_a_reader_can_start_at_the_end():
     async def body():
         await current_execution().checkpoint("old", emit, "old")

@@ -585,3 +585,19 @@ async def test_random_operations_never_exceed_queue_limits_or_lose_a_wakeup(worl
     assert workload.granted > 20
     for task in workload.tasks:
         task.cancel()
+
+
+async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earlier_ones(world):
+    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
+    await configure(world, max_concurrency_per_key=1)
+    ordered = Options("a", hold_key=True)
+    for _ in range(60):
+        await world.job(options=ordered, delay_ms=20)
+    first = await world.job(options=ordered)
+    await world.lose_leadership()
+    await world.pass_ms(30)
+    world.dispatcher = world._new_dispatcher(step=2)
+    world.dispatcher.start(2)
+    claim = world.start_claim(wait_ms=1_000)
+    await world.pass_ms(10)
+    assert got(claim) == [first]

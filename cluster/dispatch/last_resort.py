@@ -1,0 +1,262 @@
+"""Lets executions through a full queue in which nothing advances (decision 0043).
+
+The holders of the overdraft may wait for executions that have no room, in ways that the state
+cannot see. So when no job of a task has ended for a while, its oldest one without room becomes a
+holder too. The interval doubles with each holder of that task, so the queue grows only with the
+logarithm of the time. One that was let through and ends passes its place on at once.
+
+Executions that have a message, or a wait behind them, are a group of their own within their task.
+They may be nearly done, so the holders that still wait for that do not delay them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
+from timeball.cluster.dispatch.interfaces import Context
+from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
+from timeball.cluster.state.apply.durable.overdraft import has_waited, waits_for_message
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.workflows import Workflow, WorkflowState
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.operations import LetThrough
+from timeball.cluster.state.schema.settings import PAUSED
+
+_MIN_INTERVAL_MS: Final = 5_000
+_WORKING_FACTOR: Final = 120
+"""Holders that run or sleep will probably end by themselves, so intervals are this much longer."""
+_SMALL_BYTES: Final = 64 * 1024
+"""It takes four holders below this size to double the interval."""
+_MAX_DOUBLINGS: Final = 40
+_REFUSAL_MS: Final = 30_000
+"""A refused write that is not repeated within this time is no longer wanted."""
+_MAX_EXAMINED: Final = 500
+"""How many blocked executions of each rank one check examines."""
+
+
+class _Group(NamedTuple):
+    """Executions that share an interval. A child has the queue and task of its topmost ancestor."""
+
+    queue: str
+    task: str
+    is_woken: bool
+
+
+class _Grant(NamedTuple):
+    """One use of the last resort, while the room that it gave is in use."""
+
+    execution: Execution
+    root: Execution
+    group: _Group
+    workflow: Workflow | None
+    """It keeps the result of `root` after that has ended."""
+
+
+class _Refusal(NamedTuple):
+    """The latest write to an execution for which there was no room."""
+
+    at_ms: int
+    is_message: bool
+    stored_bytes: int
+
+    def stands(self, execution: Execution, now_ms: int) -> bool:
+        """Return whether the write is probably still being repeated."""
+        has_gone_on = execution.state in TERMINAL or _stored_bytes(execution) != self.stored_bytes
+        return not has_gone_on and now_ms < self.at_ms + _REFUSAL_MS
+
+
+class _FullQueue:
+    """A queue in which executions wait for room. Times are on the monotonic clock."""
+
+    def __init__(self, now_ms: int) -> None:
+        self.advanced_ms = now_ms
+        self.check_ms = now_ms
+        self.is_stalled = False
+        self.since_ms: dict[_Group, int] = {}
+        """When an execution of each waiting group last ended or was let through."""
+        self.vacant: set[_Group] = set()
+        """The groups in which one that was let through has ended, and none has followed."""
+        self.refused: dict[Execution, _Refusal] = {}
+
+
+class LastResort:
+    """The full queues of one leader term. A new leader begins each interval again."""
+
+    def __init__(self, context: Context, without_room: RoomBlocked) -> None:
+        self._state = context.state
+        self._now_ms = context.timers.monotonic_ms
+        self._without_room = without_room
+        self.queues: dict[str, _FullQueue] = {}
+        """It includes each queue that has a gate in `without_room`."""
+        self._grants: list[_Grant] = []
+        self._proposals: ProposalBatcher[Execution] = ProposalBatcher(
+            "let_through",
+            context,
+            build=lambda batch: LetThrough([(one.job.id, one.nominal_ms) for one in batch]),
+            wanted=lambda one: one.state not in TERMINAL,
+        )
+
+    def stalled_for_ms(self, queue: str) -> int:
+        """Return for how long a queue that needs the last resort has not advanced, or else 0."""
+        full = self.queues.get(queue)
+        return self._now_ms() - full.advanced_ms if full is not None and full.is_stalled else 0
+
+    def applied(self, touched: Iterable[Execution | Job]) -> None:
+        """Note the refusals and the ends of an entry."""
+        now_ms = self._now_ms()
+        for execution, need, _, is_message in self._state.durable.shortages:
+            full = self.queues.setdefault(execution.job.queue, _FullQueue(now_ms))
+            if need.refused:
+                full.refused[execution] = _Refusal(now_ms, is_message, _stored_bytes(execution))
+        for record in touched:
+            if type(record) is Execution and record.state in TERMINAL:
+                self._ended(record, now_ms)
+
+    def _ended(self, execution: Execution, now_ms: int) -> None:
+        link = None if execution.table is None else execution.table.parent
+        parent = None if link is None else self._state.execution(link.job, link.nominal_ms)
+        if parent is None and execution.job.queue not in self.queues and not self._grants:
+            return
+        job = (execution if parent is None else self._state.root_of(parent)).job
+        groups = {_Group(job.queue, job.options.task, is_woken) for is_woken in (False, True)}
+        own = (one for one in self._grants if one.root is execution or one.execution is parent)
+        if (grant := next((one for one in own if one.workflow is None), None)) is not None:
+            self._grants.remove(grant)
+        for full in self.queues.values():
+            for group in groups & full.since_ms.keys():
+                full.advanced_ms = full.since_ms[group] = now_ms
+                full.is_stalled = False
+                if grant is not None and grant.root is execution and grant.group == group:
+                    full.vacant.add(group)
+                    full.check_ms = now_ms
+
+    def advance(self, now_ms: int) -> None:
+        """Check the queues whose time has come."""
+        for queue, full in list(self.queues.items()):
+            if now_ms < full.check_ms:
+                continue
+            full.check_ms = now_ms + _MIN_INTERVAL_MS
+            self._grants = [one for one in self._grants if self._is_in_use(one)]
+            full.refused = {x: last for x, last in full.refused.items() if last.stands(x, now_ms)}
+            waiting = self._waiting(queue, full)
+            full.since_ms = {one: full.since_ms.get(one, full.advanced_ms) for one in waiting}
+            full.vacant.intersection_update(waiting)
+            for group, execution in waiting.items():
+                self._check(full, group, execution, now_ms)
+            if not waiting:
+                full.advanced_ms, full.is_stalled = now_ms, False
+                if queue not in self._without_room.gates:
+                    del self.queues[queue]
+
+    def close(self) -> None:
+        """Stop at the end of the term."""
+        self._proposals.close()
+        self.queues.clear()
+        self._grants.clear()
+
+    def _is_in_use(self, grant: _Grant) -> bool:
+        if grant.workflow is not None:
+            return grant.workflow.state is WorkflowState.RUNNING
+        table = grant.root.table
+        has_children = table is not None and bool(table.children)
+        is_holder = grant.root in self._state.durable.holders
+        return grant.root.state not in TERMINAL and (is_holder or has_children)
+
+    def _waiting(self, queue: str, full: _FullQueue) -> dict[_Group, Execution]:
+        """Return the next execution of each group. One that was let through in vain goes last."""
+        configured, gate = self._state.configured.get(queue), self._without_room.gates.get(queue)
+        if configured is not None and configured.settings.state == PAUSED:
+            return {}
+        found = list(islice(full.refused, _MAX_EXAMINED))
+        for line in () if gate is None else gate.ranks.values():
+            found += islice(line, _MAX_EXAMINED)
+        first: dict[_Group, Execution] = {}
+        for one in sorted(found, key=lambda x: (_is_let_through(x), -x.job.priority, self._age(x))):
+            has_message = one in full.refused and full.refused[one].is_message
+            first.setdefault(self._group_of(one, has_message=has_message), one)
+        return first
+
+    def _age(self, execution: Execution) -> tuple[int, int]:
+        """Children go before their parent, which would add more of them."""
+        root = self._state.root_of(execution)
+        workflow = self._workflow_of(root)
+        return root.sequence if workflow is None else workflow.id, execution is root
+
+    def _workflow_of(self, execution: Execution) -> Workflow | None:
+        step = self._state.workflows.steps_by_job.get(execution.job.id)
+        return None if step is None else step[0].workflow
+
+    def _group_of(self, execution: Execution, *, has_message: bool = False) -> _Group:
+        job, table = self._state.root_of(execution).job, execution.table
+        is_woken = has_message or (table is not None and table.unread > 0) or has_waited(execution)
+        return _Group(job.queue, job.options.task, is_woken)
+
+    def _check(self, full: _FullQueue, group: _Group, execution: Execution, now_ms: int) -> None:
+        """Let the next execution of a group through, if its interval has passed."""
+        state, holders = self._state, self._holders_of(group)
+        is_waiting = self._only_wait(group, holders, execution)
+        factor = 1 if is_waiting else _WORKING_FACTOR
+        full.is_stalled |= now_ms >= full.advanced_ms + factor * _MIN_INTERVAL_MS
+        if state.level < feature_levels.LAST_RESORT or _is_let_through(execution):
+            return
+        if len(holders) > 1 and not state.memory.has_room_for_debts:
+            return
+        doublings = sum(1 if one.size >= _SMALL_BYTES else 0.25 for one in holders)
+        interval_ms = max(int(1_000 * 2 ** min(doublings, _MAX_DOUBLINGS)), _MIN_INTERVAL_MS)
+        due_ms = full.since_ms[group] + factor * interval_ms
+        if now_ms < due_ms and not (is_waiting and group in full.vacant):
+            full.check_ms = min(full.check_ms, due_ms)
+            return
+        root = state.root_of(execution)
+        self._grants.append(_Grant(execution, root, group, self._workflow_of(root)))
+        full.since_ms[group] = now_ms
+        full.vacant.discard(group)
+        full.refused.pop(execution, None)
+        self._proposals.put(execution)
+
+    def _holders_of(self, group: _Group) -> list[Execution]:
+        """Return those that lengthen a group's interval, as often as each was let through."""
+        groups = {group, group._replace(is_woken=True)}
+        granted = [one.execution for one in self._grants if one.group in groups]
+        others = (one for one in self._state.durable.holders if one not in granted)
+        return granted + [one for one in others if self._group_of(one) in groups]
+
+    def _only_wait(self, group: _Group, holders: list[Execution], execution: Execution) -> bool:
+        """Whether some holder of the queue waits, and none of the group is working."""
+        is_parent = execution.table is not None and bool(execution.table.children)
+        if own := [one for one in holders if one.state not in TERMINAL] + [execution] * is_parent:
+            return not self._any_works(own)
+        others = (one for one in self._state.durable.holders if one.job.queue == group.queue)
+        return any(not self._any_works([one]) for one in others)
+
+    def _any_works(self, executions: list[Execution]) -> bool:
+        return any(map(self._works, self._state.needed_by(executions)))
+
+    def _works(self, execution: Execution) -> bool:
+        """Whether it runs, is about to run or sleeps."""
+        queue, table = execution.job.queue, execution.table
+        full, gate = self.queues.get(queue), self._without_room.gates.get(queue)
+        is_blocked = gate is not None and execution in gate.blocked
+        if is_blocked or execution.state in TERMINAL or (full and execution in full.refused):
+            return False
+        if table is None or not (table.suspended or execution.is_idle):
+            return True
+        return not waits_for_message(execution) and any(
+            one.kind is CheckpointKind.SLEEP and one.status is CheckpointStatus.PENDING
+            for one in table.checkpoints.values()
+        )
+
+
+def _is_let_through(execution: Execution) -> bool:
+    """Whether it still has all that the last resort can give it."""
+    table = execution.table
+    return table is not None and table.is_let_through and table.overdraws
+
+
+def _stored_bytes(execution: Execution) -> int:
+    return 0 if execution.table is None else execution.table.checkpoint_bytes

@@ -1,0 +1,117 @@
+"""With `hold_key` and a limit of one, the jobs of a concurrency key run in order."""
+
+from datetime import timedelta
+
+import pytest
+
+from timeball.client import App, NonRetryable, Retry, Snooze, Worker
+from timeball.client.messages import Hold
+from timeball.client.testing import VirtualCluster
+
+SECOND = timedelta(seconds=1)
+ORDERED = {
+    "hold_key": True,
+    "concurrency_key": "k",
+    "retry": Retry(backoff="fixed", initial_ms=2_000),
+}
+app = App("ordered")
+tenant = app.limit("tenant", max_concurrency=5)
+applied: list[int] = []
+errors: dict[int, BaseException] = {}
+"""What the first run of an event raises."""
+
+
+@app.task(**ORDERED)
+async def event(number: int) -> None:
+    if number in errors:
+        raise errors.pop(number)
+    applied.append(number)
+
+
+@app.batch(size=10, wait=SECOND, **ORDERED)
+async def events(numbers: list[int]) -> None:
+    for number in numbers:
+        await event(number)
+
+
+@pytest.fixture
+async def cluster():
+    applied.clear()
+    errors.clear()
+    async with VirtualCluster() as cluster:
+        await cluster.client().update_queue(event.queue, max_concurrency_per_key=1)
+        yield cluster
+
+
+async def submit(cluster, *tasks):
+    return [await one.submit(cluster.client(), number) for number, one in enumerate(tasks)]
+
+
+async def work(cluster, **options) -> list[int]:
+    async with Worker(cluster.client(), tasks=app, **options):
+        await cluster.advance(seconds=20)
+    return applied
+
+
+@pytest.mark.parametrize(
+    ("kind", "error"), [(event, OSError()), (event, Snooze(SECOND)), (events, OSError())]
+)
+async def test_a_job_that_runs_again_blocks_the_later_jobs_of_its_key(cluster, kind, error):
+    errors[0] = error
+    await submit(cluster, kind, kind, kind)
+    assert await work(cluster, prefetch=5) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_a_job_whose_lease_is_lost_or_released_keeps_its_key(cluster, is_released):
+    client = cluster.client()
+    await submit(cluster, event, event, event)
+    await cluster.advance(seconds=1)
+    (held,) = (await client.claim(worker="lost", queue=event.queue, lease_ms=3_000)).executions
+    if is_released:
+        await client.release([Hold(held.execution_id, held.token)])
+    assert await work(cluster) == [0, 1, 2]
+
+
+async def test_the_order_holds_across_tasks_batches_and_partitions(cluster):
+    spread = [event.with_options(partition_key=key) for key in "aabc"]
+    await submit(cluster, events, *spread, events, event)
+    assert await work(cluster) == list(range(7))
+
+
+@pytest.mark.parametrize("obstacle", ["limit", "worker", "pause"])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_job_that_cannot_start_blocks_only_its_key(cluster, obstacle, is_cancelled):
+    client = cluster.client()
+    await work(cluster)  # declares the limit
+    await client.pause_limit(tenant)
+    options = {"limit": {"limits": [tenant]}, "worker": {"requires": ["gpu"]}}.get(obstacle, {})
+    other = event.with_options(concurrency_key="other")
+    first, *_ = await submit(cluster, event.with_options(**options), event, other)
+    if obstacle == "pause":
+        await client.pause_execution(first.execution_id)
+    assert await work(cluster) == [2]
+    await (first.cancel() if is_cancelled else client.resume_execution(first.execution_id))
+    await client.resume_limit(tenant)
+    assert await work(cluster, tags=["gpu"]) == ([2, 1] if is_cancelled else [2, 0, 1])
+
+
+async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(cluster):
+    await submit(cluster, event.with_options(requires=["gpu"]), event.with_options(delay=SECOND))
+    assert await work(cluster) == []
+
+
+async def test_a_higher_priority_passes_only_jobs_that_have_not_started(cluster):
+    errors[0] = OSError()
+    await submit(cluster, event, event, event.with_options(priority=9, delay=SECOND / 2))
+    assert await work(cluster) == [0, 2, 1]
+
+
+async def test_a_dead_letter_frees_its_key_and_its_replay_goes_last(cluster):
+    errors[0] = NonRetryable("bad")
+    first, _ = await submit(cluster, event, event)
+    assert await work(cluster) == [1]
+    await event.submit(cluster.client(), 2)
+    await cluster.advance(seconds=1)
+    await cluster.client().replay([first.execution_id])
+    assert await work(cluster) == [1, 2, 0]
