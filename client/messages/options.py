@@ -51,9 +51,9 @@ class JobOptions(Request, frozen=True, kw_only=True):
     An execution that has not ended `deadline_ms` after it could first run is cancelled, whatever
     it is doing. A replay starts that time again.
 
-    Two settings are for durable tasks. After a cancellation, one with `cleanup_timeout_ms` resumes
-    for at most that long, to clean up. One with `hold_key` keeps its `concurrency_key` while it
-    waits, and lends it to its children.
+    After a cancellation, a durable task with `cleanup_timeout_ms` resumes for at most that long, to
+    clean up. A job with `hold_key` keeps its `concurrency_key` from its first start until it ends,
+    and lends it to its children. With a limit of one, such jobs run in strict order.
     """
 
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""

@@ -19,11 +19,12 @@ from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.apply.durable.overdraft import has_waited, waits_for_message
+from timeball.cluster.state.apply.waits import pending_calls
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.durable import CheckpointKind
 from timeball.cluster.state.schema.operations import LetThrough
 from timeball.cluster.state.schema.settings import PAUSED
 
@@ -246,10 +247,8 @@ class LastResort:
             return False
         if table is None or not (table.suspended or execution.is_idle):
             return True
-        return not waits_for_message(execution) and any(
-            one.kind is CheckpointKind.SLEEP and one.status is CheckpointStatus.PENDING
-            for one in table.checkpoints.values()
-        )
+        sleeps = any(one.kind is CheckpointKind.SLEEP for one in pending_calls(execution))
+        return sleeps and not waits_for_message(execution)
 
 
 def _is_let_through(execution: Execution) -> bool:

@@ -45,11 +45,11 @@ async def peer(size: int, recipients: list[str]) -> None:
         await run.receive("go")
 
 
-@pytest.mark.parametrize(("count", "child_bytes"), [(4, 20_000), (8, 60_000)])
-async def test_tasks_that_await_a_child_behind_an_event_end(cluster, count, child_bytes):
+@pytest.mark.parametrize(("count", "size", "within_s"), [(4, 20_000, 4.9), (8, 60_000, 60)])
+async def test_tasks_that_await_a_child_behind_an_event_end(cluster, count, size, within_s):
     @once
     async def child() -> None:
-        await store(child_bytes)
+        await store(size)
 
     @once
     async def parent() -> None:
@@ -61,7 +61,7 @@ async def test_tasks_that_await_a_child_behind_an_event_end(cluster, count, chil
 
     jobs = [await parent.submit(cluster.client()) for _ in range(count)]
     async with Worker(cluster.client(), tasks=[parent, child]):
-        assert await results(jobs, 60) == [None] * count
+        assert await results(jobs, within_s) == [None] * count
 
 
 @pytest.mark.parametrize("idle", [2, 20])
