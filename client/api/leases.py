@@ -45,6 +45,7 @@ class LeaseCalls(BaseClient):
         ahead: bool = False,
         code: str = "",
         batches: bool = False,
+        apps: Sequence[str] = (),
     ) -> messages.Claimed:
         """Lease due executions. Most programs use `Worker` instead.
 
@@ -68,6 +69,7 @@ class LeaseCalls(BaseClient):
                 must then wait; see `Claimed`.
             code: Get no execution that a worker with this code has declined; see `Decline`.
             batches: Count the jobs of one batch as one toward `max_executions`; see `Batch`.
+            apps: The worker's apps. Get no job of another app whose own workers have its task.
 
         Raises:
             NotFound: The cluster does not serve `queue`.
@@ -92,6 +94,8 @@ class LeaseCalls(BaseClient):
             preferences.append(f"share={share:d}")
         if batches:
             preferences.append("batches=whole")
+        if apps:
+            preferences.append(f"apps={'+'.join(apps)}")
         if code:
             preferences.append(f"code={code}")
         call = lease_call(

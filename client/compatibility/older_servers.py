@@ -31,6 +31,7 @@ the current request, and reacts to the response.
 | 0.15.0 | declines | runs the job, which fails | `worker.reporter` |
 | 0.15.0 | `tags` in a worker's description | omits them | `worker.registration` |
 | 0.15.0 | `limits` in a declaration | omits them, and reports them as refused | `api.queues` |
+| 0.17.0 | `apps` and `code` in a worker's description | omits them | `worker.registration` |
 | 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
@@ -49,7 +50,7 @@ from msgspec.structs import asdict, replace
 
 from timeball.client import messages
 from timeball.client.definitions import schedule_rules
-from timeball.client.definitions.headers import TRACE_HEADERS, is_call
+from timeball.client.definitions.headers import APP_HEADER, TRACE_HEADERS, is_call
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
@@ -195,6 +196,7 @@ def comparing_headers(body: bytes | None, error: TimeballError) -> bytes | None:
             keyed.append(job)
     for call in filter(is_call, (job.get("payload") for job in keyed)):
         headers = {k: v for k, v in call.pop("headers", {}).items() if k not in TRACE_HEADERS}
+        headers.pop(APP_HEADER, None)
         if headers:
             call["headers"] = headers
     return msgpack.encode(request)

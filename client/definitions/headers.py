@@ -26,6 +26,9 @@ SENTRY_HEADERS = {"sentry-trace": "timeball-sentry-trace", "baggage": "timeball-
 """Sentry's names, and those in a job. OpenTelemetry has its own `baggage`."""
 TRACE_HEADERS = frozenset({"traceparent", "tracestate", "baggage", *SENTRY_HEADERS.values()})
 
+APP_HEADER = "timeball-app"
+"""Names the app that enqueues the job. The node moves it from the payload to the job's options."""
+
 _PREFIX = "timeball-"
 _NAME = re.compile(r"[A-Za-z0-9_.:-]{1,64}")
 _CALL_KEYS = frozenset({"task", "headers", "types"})
@@ -102,7 +105,10 @@ def checked_headers(headers: Mapping[str, str], task: str) -> dict[str, str]:
 
 def has_context(payload: object) -> bool:
     """Return whether a payload that is about to be sent has headers that a repeat may change."""
-    return isinstance(payload, TaskCall) and any(map(is_passed_on, payload.headers))
+    if not isinstance(payload, TaskCall):
+        return False
+    # An older node keeps the app in the payload, and an older client does not send it.
+    return APP_HEADER in payload.headers or any(map(is_passed_on, payload.headers))
 
 
 def ignoring_headers(job: Job) -> Job:

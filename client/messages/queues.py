@@ -176,15 +176,27 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """See `QueueSlots`."""
 
 
+class JobsLeft(Answer, frozen=True):
+    """The unfinished jobs of a queue that take no slot."""
+
+    waiting: int
+    """Runs that wait for a message, a child or the end of a sleep."""
+    later: int
+    """Jobs that are due later, such as retries, and paused ones."""
+    due: int
+
+
 class QueueSlots(Answer, frozen=True):
     """What an autoscaler reads of a queue."""
 
     usable_slots: int
-    """`running`, plus the slots of the due jobs that no limit, pause or missing version stops."""
+    """`running`, plus the slots of the due jobs that a worker could start now."""
     running: int
     """The slots in use. A batch takes one, and a lease whose task only waits takes none."""
     is_empty: bool | None = None
     """With `worker`: no job runs, and that worker can expect none of the due ones."""
+    left: JobsLeft | None = None
+    """With `worker`: what remains if that worker exits."""
 
 
 class QueueList(Answer, frozen=True):

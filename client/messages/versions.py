@@ -54,9 +54,11 @@ class VersionView(Answer, frozen=True, kw_only=True):
     name: str
     """`APP@VERSION`."""
     draining: bool
-    """Whether its workers get only the runs that are pinned to it."""
+    """Whether its workers get only the jobs that no active version can take."""
     runs: int
-    """The unfinished executions that are pinned to it, including children."""
+    """The unfinished executions that need its workers. At 0, a draining version is drained."""
+    unpinned: int = 0
+    """The part of `runs` that is not pinned, but that no active version can take."""
     queues: dict[str, int]
     """The same by queue."""
     workers: list[str]

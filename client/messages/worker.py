@@ -100,6 +100,8 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     `expiries` has a number for each execution, or is empty if all would be 0: how many of its
     attempts in a row have just ended without a report, as they do when their worker dies.
     `repeated_expiries` has the tokens of those among them that were claimed and released since.
+
+    `other_apps` responds to `Prefer: apps`. It names the other apps that enqueued these jobs.
     """
 
     request_id: str
@@ -110,6 +112,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     expiries: tuple[int, ...] = ()
     now_ms: int = 0
     repeated_expiries: tuple[int, ...] = ()
+    other_apps: tuple[str, ...] = ()
 
 
 class Hold(Request, frozen=True, omit_defaults=True):
@@ -347,6 +350,8 @@ class WorkerDetails(Answer, frozen=True, kw_only=True):
     """Says if the instruction went to a name that no current worker has."""
 
 
+MAX_WORKER_APPS = 12
+"""A worker with more apps in one queue names none."""
 MAX_SERVED_QUEUES = 1_000
 """Maximum number of queues in the description of a worker."""
 
@@ -358,7 +363,9 @@ class ServedQueue(Request, frozen=True, kw_only=True, omit_defaults=True):
     tasks: TaskNames = ()
     concurrency: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_OFFERED)] = ()
-    """Those of its claims."""
+    apps: Annotated[tuple[Tag, ...], Meta(max_length=MAX_WORKER_APPS)] = ()
+    code: Annotated[str, Meta(max_length=32)] = ""
+    """These three are as in its claims."""
 
 
 class StoreProblem(Request, frozen=True):

@@ -13,7 +13,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.definitions.celery_names import TASK_ATTRIBUTES, explain_attributes
-from timeball.client.definitions.headers import checked_headers
+from timeball.client.definitions.headers import APP_HEADER, checked_headers
 from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import InvalidRequest, NotFound
@@ -133,6 +133,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self.aliases = checked_aliases(self.name, aliases)
         self.app = app
         self.headers: Mapping[str, str] = {}
+        self._sent_headers = {} if app is None else {APP_HEADER: app.name}
         self._hooks = Hooks(self, app and app._hooks)
         checked = checked_options(options or {}, self.name, DECORATOR_ONLY, app)
         self.options = cast("Options", checked)
@@ -202,6 +203,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if headers is not None:
             merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
             changed.headers = checked_headers(merged, self.name)
+            changed._sent_headers = {**self._sent_headers, **changed.headers}
         return changed
 
     @overload
@@ -395,7 +397,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         options = dict(self._step_options(options, sent, inputs))
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
+        call = Envelope(self.name, plain, self._sent_headers | headers, types, self._marks(plain))
         job = NewStep(payload=call, **options)
         return Step(self.name, job, parents, self._result_type, OutgoingCall(self, job, given))
 
@@ -414,9 +416,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             guard.note_task(self)
         is_plain = not self.sensitive and "debounce" not in self.options
         if is_plain and (simple := self._simple.encode(args, kwargs)) is not None:
-            return Envelope(self.name, simple, {**self.headers})
+            return Envelope(self.name, simple, {**self._sent_headers})
         plain, types = self._parameters.encode(self._bind(args, kwargs))
-        return Envelope(self.name, plain, {**self.headers}, types, self._marks(plain))
+        return Envelope(self.name, plain, {**self._sent_headers}, types, self._marks(plain))
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         sent = self._parameters.bind(args, kwargs)

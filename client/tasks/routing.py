@@ -16,6 +16,7 @@ from timeball.client.messages import (
     Decline,
     Delivery,
 )
+from timeball.client.messages.worker import MAX_WORKER_APPS
 from timeball.client.tasks.app import App
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
@@ -55,6 +56,8 @@ class TaskRoute:
         self.code = digest(repr(shapes).encode())
         """Equal for workers that accept the same jobs."""
         self.batch_tasks = {name for name, x in self._tasks.items() if isinstance(x, BatchTask)}
+        names = {each.app.name for each in tasks if each.app is not None}
+        self.apps = tuple(sorted(names)) if len(names) <= MAX_WORKER_APPS else ()
         apps = {each.app for each in tasks if each.app is not None and each.app.version}
         self.tags = tuple(sorted({f"{VERSION_TAG}{app.name}@{app.version}" for app in apps}))
 

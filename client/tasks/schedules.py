@@ -11,6 +11,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.canonical import digest
+from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.definitions.times import caller_level, normalized
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
@@ -80,6 +81,7 @@ class ScheduleMethods(Generic[P]):
                 "put_schedule"
             )
         options, call = _options(task, schedule, args, kwargs), task.envelope(*args, **kwargs)
+        call.headers.pop(APP_HEADER, None)  # it would change the fingerprint; `module` has the app
         new = DeclaredSchedule(_job_name(task, name), module, call, options)
         if new in self.declared_schedules:  # the module runs again, as it does after a reload
             return

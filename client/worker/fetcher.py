@@ -56,6 +56,10 @@ _AHEAD_S = 0.06
 _CHECK_MS = 10
 """How often a buffer that is not empty is checked."""
 _MAX_OFFER_INTERVAL_MS = 1_000
+_OTHER_APP = (
+    "running jobs that app %r has enqueued in queue %r. If they are not meant for this app, start a"
+    " worker of that app, or give each app its own queue"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -125,6 +129,9 @@ class Fetcher:
             self._claim_options["code"] = self._route.code
         else:
             self._route = None  # a job that it declined would come back at once
+        if isinstance(route, TaskRoute) and route.apps and (takes_any or "apps" in parameters):
+            self._claim_options["apps"] = route.apps
+        self._logged_apps: set[str] = set()
         self._batch_tasks = route.batch_tasks if isinstance(route, TaskRoute) else set()
         if self._batch_tasks:
             self._claim_options["batches"] = True
@@ -309,6 +316,10 @@ class Fetcher:
         if leases:
             self._shared.counts["claimed"] += len(leases)
         self._instructed(claimed.instruction)
+        for app in claimed.other_apps:
+            if app not in self._logged_apps and len(self._logged_apps) < MAX_BATCH:
+                self._logged_apps.add(app)
+                log.warning(_OTHER_APP, app, self._queue)
         most = len(leases) if self._batch_tasks else claim.size
         for surplus in leases[most:]:
             self._reporter.release(surplus)

@@ -1,6 +1,6 @@
 """Keeps a worker's description in the cluster's list of workers.
 
-The list is informational, so no failure here stops the worker. A server of an earlier release
+Claims do not depend on it, so no failure here stops the worker. A server of an earlier release
 rejects these requests. They also show the health endpoint whether the cluster can be reached.
 """
 
@@ -34,6 +34,8 @@ DESCRIBE_MS = 10_000
 """How often the description is repeated, because a new leader does not have it."""
 SIGN_OFF_MS = 500
 """How long a stopping worker tries to remove itself from the list."""
+_QUEUE_DETAILS = {"tags": (), "apps": (), "code": ""}
+"""The fields that older servers reject, and their defaults."""
 
 
 class Registration:
@@ -59,7 +61,7 @@ class Registration:
         self._listed = False
         self._store_problem = store_problem
         self._store_field = NewerField("store_problem")
-        self._tags_field = NewerField("tags")
+        self._queue_fields = {name: NewerField(name) for name in _QUEUE_DETAILS}
         self._changed = asyncio.Event()
 
     def repeat(self) -> None:
@@ -74,16 +76,16 @@ class Registration:
             options, now_ms = limit.copy(), self._client._policy.now_ms()
             if (problem := self._store_problem()) and not self._store_field.is_omitted(now_ms):
                 options["store_problem"] = problem
-            queues = self._queues
-            if self._tags_field.is_omitted(now_ms):
-                queues = [replace(each, tags=()) for each in queues]
+            fields = self._queue_fields
+            empty = {x: _QUEUE_DETAILS[x] for x in fields if fields[x].is_omitted(now_ms)}
+            queues = [replace(each, **empty) for each in self._queues]
             try:
                 await self._client.describe_worker(
                     self._name, queues, host=self._host, version=self._version, **options
                 )
                 self._listed, self.problem = True, ""
             except TimeballError as error:
-                if any(x.rejected_by(error, now_ms) for x in (self._store_field, self._tags_field)):
+                if any(x.rejected_by(error, now_ms) for x in (self._store_field, *fields.values())):
                     continue
                 self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)

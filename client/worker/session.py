@@ -21,6 +21,7 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.runtime.logs import enable_own_loggers
+from timeball.client.tasks import TaskRoute
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
@@ -138,12 +139,7 @@ class Session:
                 queue, runner.slots, shared, reporter, self._redeliveries, self._instructed
             )
             fetcher.slots.on_capacity = fetcher.wake
-        described = [
-            ServedQueue(
-                queue=queue, tasks=served.tasks, concurrency=served.concurrency, tags=served.tags
-            )
-            for queue, served in queues.items()
-        ]
+        described = [_described(queue, served) for queue, served in queues.items()]
         self.registration = Registration(client, self._name, described, self._store.take_problem)
         self._store.on_change = self._store_changed
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
@@ -350,6 +346,19 @@ class Session:
                 async with asyncio.timeout(None if by_ms() == NEVER_MS else left_ms / 1_000):
                     await self._changed.wait()
         return True
+
+
+def _described(queue: str, served: QueueOptions) -> ServedQueue:
+    route = served.route
+    apps, code = (route.apps, route.code) if isinstance(route, TaskRoute) else ((), "")
+    return ServedQueue(
+        queue=queue,
+        tasks=served.tasks,
+        concurrency=served.concurrency,
+        tags=served.tags,
+        apps=apps,
+        code=code,
+    )
 
 
 def _store_users(queues: Mapping[str, QueueOptions], declarer: Declarer) -> list[StoreUser]:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from timeball.client.messages import NotificationExample, QueueDetails
 from timeball.cluster.background.notifications import has_sensitive
-from timeball.cluster.dispatch.declines import UNLIKE_TAG
+from timeball.cluster.dispatch.claims.needs import UNLIKE_TAG
 from timeball.cluster.health.schedule_health import UNHEALTHY
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.node import Services

@@ -18,16 +18,16 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.claims.lanes import Needs
-from timeball.cluster.dispatch.claims.needs import needs_of
+from timeball.cluster.dispatch.claims.needs import UNLIKE_TAG, needs_of
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.worker_registry import LISTED_MS, WorkerRegistry
-from timeball.cluster.state.apply.durable.pins import is_tentative
+from timeball.cluster.dispatch.rosters import Rosters
+from timeball.cluster.dispatch.worker_registry import LISTED_MS
+from timeball.cluster.state.apply.durable.pins import is_freed
 from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.wheel import Timer, TimingWheel
 
-UNLIKE_TAG: Final = "unlike:"
 _CAUSES_CHECKED: Final = 100
 MAX_CODES: Final = 32
 """The codes that may have declined the executions of one queue. Further ones are refused."""
@@ -38,6 +38,7 @@ class _Cause(NamedTuple):
 
     queue: str
     needs: Needs
+    app: str
     codes: frozenset[str]
     message: str
 
@@ -56,12 +57,13 @@ class Declines:
     def __init__(
         self,
         ready: ReadyWork,
-        workers: WorkerRegistry,
+        rosters: Rosters,
         now_ms: int,
         reschedule: Callable[[Sequence[Execution]], None],
     ) -> None:
         self._required = ready.unlike
-        self._workers = workers
+        self._ready = ready
+        self._rosters = rosters
         self._reschedule = reschedule
         self._workers_known_ms = now_ms + LISTED_MS
         """A new leader has heard from all workers by then."""
@@ -79,12 +81,12 @@ class Declines:
         """Return whether the claims that wait on a queue have the tag for this code already."""
         return code in self._codes.get(queue, ())
 
-    def add(self, execution: Execution, code: str, message: str, until_ms: int) -> bool:
+    def add(self, execution: Execution, code: str, message: str, until_ms: int, level: int) -> bool:
         """Record the decline of a leased execution. Return False if it must not wait."""
-        needs = needs_of(execution, "" if is_tentative(execution) else execution.version)
+        needs = needs_of(execution, "" if is_freed(execution, level, True) else execution.version)
         queue, known = execution.job.queue, self.waits.get(execution)
         codes = frozenset({code} if known is None else {code, *known.cause.codes})
-        cause = _Cause(queue, needs, codes, message)
+        cause = _Cause(queue, needs, execution.job.options.app, codes, message)
         if not self.knows(queue, code) and len(self._codes.get(queue, ())) >= MAX_CODES:
             return False
         if known is not None:
@@ -134,8 +136,9 @@ class Declines:
         return counts
 
     def _has_other_worker(self, cause: _Cause) -> bool:
-        able = self._workers.able(cause.queue, *cause.needs)
-        return any(presence.code not in cause.codes for presence in able)
+        tags = tuple(sorted([*cause.needs[0], *(UNLIKE_TAG + code for code in cause.codes)]))
+        needs = self._ready.unpinned_needs(cause.queue, (tags, cause.needs[1]), cause.app)
+        return any(self._rosters.able(cause.queue, needs))
 
     def _forget(self, execution: Execution) -> None:
         wait = self.waits.pop(execution)

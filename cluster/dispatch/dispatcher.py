@@ -10,26 +10,29 @@ from typing import Any
 from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.claims.needs import tasks_taken, versions_in
+from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease
+from timeball.cluster.dispatch.rosters import Rosters
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.usable_slots import SlotCount
-from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
+from timeball.cluster.dispatch.worker_registry import UNKNOWN, Presence, WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.inline_future import InlineFuture, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.apply.declines import declined_since_ms
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.expiry import may_run_on
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.operations import Succeed, WriteCheckpoints
+from timeball.wheel import NOTHING
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease", "blocks_proposer", "may_wait"]
 
@@ -64,6 +67,7 @@ class Dispatcher:
         )
         self._scheduler: Scheduler | None = None
         self._workflows: WorkflowDriver | None = None
+        self._roster_changes = 0
         self.term: int | None = None
         """The term served; None while this node dispatches nothing."""
         commit.add_source(self._source)
@@ -76,7 +80,7 @@ class Dispatcher:
     def start(self, term: int) -> None:
         """Start serving as leader of `term`, rebuilding everything from the applied state."""
         self.stop()
-        self.term = term
+        self.term, self._roster_changes = term, self._state.roster_changes
         self._scheduler = Scheduler(self._context, self._wall_clock_ms)
         self._scheduler.start()
         self._workflows = WorkflowDriver(self._context)
@@ -95,6 +99,9 @@ class Dispatcher:
         """Process an applied entry. Does nothing unless this node is dispatching."""
         if self._scheduler is not None:
             self._scheduler.applied(applied.touched, applied.queues)
+            if self._roster_changes != self._state.roster_changes:
+                self._roster_changes = self._state.roster_changes
+                self._scheduler.rosters.reload()
             if self._workflows is not None:
                 self._workflows.check()
             if applied.workers:
@@ -115,11 +122,14 @@ class Dispatcher:
         """
         scheduler = self._serving()
         queue, offered, tasks = request.queue, request.offered, request.tasks
-        presence = scheduler.workers.serves(request.worker, queue, tasks, request.wait_ms)
-        presence.tags, presence.code = offered, request.code
+        presence = scheduler.workers.heard(request.worker, queue, request.wait_ms)
         presence.claimed_ms = presence.seen_ms
-        if offered or scheduler.declines.waits:
-            tasks = tasks_taken(tasks, offered, self._state.draining_versions)
+        fields: tuple[Any, ...] = (tasks, offered, request.apps, request.code)
+        known: object = presence.profile
+        if known != fields or known is UNKNOWN:
+            scheduler.rosters.set_profile(presence, Profile(*fields))
+        if offered or scheduler.declines.waits or queue in scheduler.ready.rosters:
+            offered, tasks = scheduler.rosters.offer(presence)
             unlike = scheduler.declines.offer(queue, request.code)
             request = request.offering(offered.union(unlike) if unlike else offered, tasks)
         return scheduler.claims.claim(request)
@@ -133,16 +143,17 @@ class Dispatcher:
         queue, declines = execution.job.queue, scheduler.declines
         until_ms = (declined_since_ms(execution) or scheduler.now_ms()) + wait_ms
         is_known = declines.knows(queue, code)
-        if not (execution.job.options.task and declines.add(execution, code, message, until_ms)):
+        task, level = execution.job.options.task, self._state.level
+        if not (task and declines.add(execution, code, message, until_ms, level)):
             return False
         if not is_known:
             scheduler.claims.renew(lambda claim: claim.queue == queue and claim.code != code)
         return True
 
-    def renew_claims(self, tag: str) -> None:
-        """End the waiting claims that offer a tag, because they now take other executions."""
-        if self._scheduler is not None:
-            self._scheduler.claims.renew(lambda claim: tag in claim.offered)
+    def shared_by(self, queue: str, task: str) -> frozenset[str]:
+        """Return the apps whose workers have a task of this name, if there are several."""
+        roster = None if self._scheduler is None else self._scheduler.ready.rosters.get(queue)
+        return NOTHING if roster is None else roster.shared_tasks.get(task, NOTHING)
 
     def declined(self, queue: str) -> dict[str, int]:
         """See `Declines.unserved`."""
@@ -154,7 +165,7 @@ class Dispatcher:
         if scheduler is None or not draining:
             return []
         entries = scheduler.workers.of_queue(queue)
-        return sorted({x for one in entries for x in versions_in(one.tags) if x in draining})
+        return sorted({x for one in entries for x in one.profile.versions if x in draining})
 
     def time_if_ahead(self, leases: list[Lease]) -> int:
         """Return the current time if one of these leases is not due yet, else 0."""
@@ -283,6 +294,10 @@ class Dispatcher:
         """Return the workers that this leader has heard from. Raises NotServing."""
         return self._serving().workers
 
+    def rosters(self) -> Rosters:
+        """Return what those workers can run. Raises NotServing."""
+        return self._serving().rosters
+
     def failing_stores(self) -> dict[str, dict[Presence, str]]:
         """See `WorkerRegistry.failing_stores`. There are none unless this node leads."""
         return {} if self._scheduler is None else self._scheduler.workers.failing_stores()
@@ -293,14 +308,23 @@ class Dispatcher:
         sets = None if scheduler is None else scheduler.ready.sets_of(queue)
         if scheduler is None or sets is None:
             return {}
-        counts = sets.by_task()
-        unserved, gates = sorted(scheduler.workers.unserved(queue, counts)), scheduler.limits.gates
-        return {task: counts[task] + gates.behind_offers(queue, task) for task in unserved}
+        counts: dict[str, int] = {}
+        lanes = scheduler.ready.lanes.get(queue)
+        for needs, count in sets.by_needs():
+            mismatch = scheduler.rosters.mismatch(queue, needs) if needs[1] else None
+            if mismatch is not None and mismatch.reason not in ("tags", "arguments"):
+                offers = [] if lanes is None else list(lanes.offers.get(needs, ()))
+                add_count(counts, needs[1], count + sum([lane.size - 1 for lane in offers]))
+        return dict(sorted(counts.items()))
 
     def lacks_worker(self, queue: str, task: str) -> bool:
         """Return whether this leader knows that no current worker takes a task of a queue."""
         scheduler = self._scheduler
-        return scheduler is not None and bool(scheduler.workers.unserved(queue, [task]))
+        if scheduler is None:
+            return False
+        return not scheduler.rosters.able(
+            queue, scheduler.ready.unpinned_needs(queue, ((), task), "")
+        )
 
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""

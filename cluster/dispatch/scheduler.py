@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 from timeball.cluster.dispatch.claims.early_claims import EarlyClaims
 from timeball.cluster.dispatch.claims.lease_ahead import SchedulerHooks
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher, count_by_lag
+from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
@@ -27,6 +28,7 @@ from timeball.cluster.dispatch.last_resort import LastResort
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
+from timeball.cluster.dispatch.rosters import Rosters
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.dispatch.workflows import RunStarter
@@ -78,9 +80,8 @@ class Scheduler(SchedulerHooks):
         self._wakeup: Handle | None = None
         self._wake_at_ms = 0
         self._closed = False
-        self.workers = WorkerRegistry(context.timers.monotonic_ms, context.state.draining_versions)
+        self.workers = WorkerRegistry(context.timers.monotonic_ms)
         self.ready = ReadyWork(context.settings.partitions, RoomBlocked(context.state))
-        self.declines = Declines(self.ready, self.workers, max(self.now_ms(), 0), self.reschedule)
         self.last_resort = LastResort(context, self.ready.without_room)
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
@@ -90,6 +91,12 @@ class Scheduler(SchedulerHooks):
         )  # fmt: skip
         self.limits.gates.max_batch_wait_ms = context.settings.max_batch_wait_ms
         self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
+        self._to_refile: dict[str, Iterator[Item]] = {}
+        """By queue, the items among which due executions may be filed by an earlier roster."""
+        self.rosters = Rosters(
+            context.state, self.workers, self.ready.rosters, self._refile, self.claims.renew
+        )
+        self.declines = Declines(self.ready, self.rosters, max(self.now_ms(), 0), self.reschedule)
         self.early = EarlyClaims(context.state, self.claims, self.ready, self.limits)
         self.expirer = Expirer(
             context,
@@ -108,10 +115,11 @@ class Scheduler(SchedulerHooks):
     @property
     def is_loading(self) -> bool:
         """Whether due executions may still be missing from the ready queues."""
-        return bool(self._to_load) or self._firing_to_ms is not None
+        return bool(self._to_load or self._to_refile) or self._firing_to_ms is not None
 
     def start(self) -> None:
         """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
+        self.rosters.reload()
         self._to_load.append(iter(list(self._state.leased.values())))
         self._tick()
 
@@ -130,6 +138,7 @@ class Scheduler(SchedulerHooks):
         self.last_resort.close()
         self.leases.close()
         self._to_load.clear()
+        self._to_refile.clear()
         self._places.clear()
         self.ready.clear()
         self._undecided.clear()
@@ -225,6 +234,8 @@ class Scheduler(SchedulerHooks):
                 ]
                 if gates := self.ready.without_room.gates:
                     instant = [one for one in instant if one.job.queue not in gates]
+                if self.ready.rosters or self.ready.unlike:
+                    instant = [x for x in instant if self.ready.needs(x) == needs_of(x, x.version)]
                 if instant:
                     yield instant
 
@@ -327,6 +338,23 @@ class Scheduler(SchedulerHooks):
         """Schedule executions again according to their current state."""
         self.applied(executions)
 
+    def _refile(self, queue: str) -> bool:
+        """Begin to file a queue's due executions again. Return False if it has none."""
+        if not self.ready.depth(queue):
+            return False
+        self._to_refile[queue] = iter(list(self._places))
+        self._wake_now()
+        return True
+
+    def _refile_step(self) -> None:
+        queue, places = next(iter(self._to_refile)), self._places
+        items = list(islice(self._to_refile[queue], self._settings.step))
+        own = [one for one in items if type(one) is Execution and one.job.queue == queue]
+        self.reschedule([one for one in own if one in places and one.state is _SCHEDULED])
+        if not items:
+            del self._to_refile[queue]
+            self.rosters.refiled(queue)
+
     def _schedule_timetable(self, job: Job) -> None:
         self._withdraw(job)
         if not job.timetable_advances or self.planner.is_pending(job):
@@ -397,6 +425,10 @@ class Scheduler(SchedulerHooks):
         self._load(now_ms, monotonic_ms)
         if not (self.limits.order.is_loaded or self._to_load):
             self.limits.order.finish_loading()
+        if self.ready.rosters:
+            self.rosters.advance(monotonic_ms)
+        if self._to_refile:
+            self._refile_step()
         self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
         more |= self.limits.advance(now_ms)
@@ -452,7 +484,7 @@ class Scheduler(SchedulerHooks):
 
     def _arm(self, now_ms: int, monotonic_ms: int, *, soon: bool = False) -> None:
         """Set the timer for the next tick."""
-        if soon or self._to_load or self.planner.has_due:
+        if soon or self._to_load or self._to_refile or self.planner.has_due:
             self.wake_by(monotonic_ms)
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:

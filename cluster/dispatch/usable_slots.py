@@ -13,18 +13,22 @@ from math import ceil
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
-from timeball.cluster.dispatch.claims.needs import versions_in
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
-from timeball.cluster.dispatch.declines import UNLIKE_TAG
+from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.scheduler import Scheduler
+from timeball.cluster.dispatch.worker_registry import UNKNOWN
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.batches import batch_size
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.durable import VERSION_TAG
 from timeball.cluster.state.schema.named_limits import LimitKey
+from timeball.cluster.state.schema.worker_profiles import LEFTOVER
 
 MAX_EXAMINED: Final = 2_000
 """The concurrency keys and lanes of a queue that one count examines."""
+_ABSENT_FLEET_MS: Final = 600_000
+"""How long jobs ask for a worker of a fleet that may have been retired."""
 
 
 class SlotCount:
@@ -37,6 +41,7 @@ class SlotCount:
         self._scheduler = scheduler
         self._queue = queue
         self._version = version
+        self._roster = scheduler.rosters.of(queue)
         self._now_ms = scheduler.now_ms()
         self._limiter = scheduler.limits.limiter(queue) or QueueLimiter(state, queue)
         self._examinable = MAX_EXAMINED
@@ -50,23 +55,40 @@ class SlotCount:
         counts = self._state.queues.get(self._queue)
         if counts is None:
             return 0
+        if not (counts.leased and (counts.batch_jobs or self._version)):
+            return counts.leased_to_workers
+        profiles = {
+            one.worker: one.profile for one in self._scheduler.workers.of_queue(self._queue)
+        }
         calls: Counter[tuple[str, int, str, int]] = Counter()
-        for one in self._state.leased.values() if counts.batch_jobs and counts.leased else ():
-            if one.job.queue == self._queue and (size := batch_size(one)) > 1:
-                calls[one.latest.worker, one.latest.claimed_ms, one.job.options.task, size] += 1
-        shared = sum(count - ceil(count / call[-1]) for call, count in calls.items())
-        return counts.leased_to_workers - shared
+        for one in self._state.leased.values():
+            if one.job.queue != self._queue or one.is_idle or one.job.options.workflow is not None:
+                continue
+            attempt = one.latest
+            if self._is_own(profiles.get(attempt.worker, UNKNOWN), one):
+                size = max(batch_size(one), 1)
+                calls[attempt.worker, attempt.claimed_ms, one.job.options.task, size] += 1
+        return sum(ceil(count / call[-1]) for call, count in calls.items())
+
+    def _is_own(self, holder: Profile, leased: Execution) -> bool:
+        """Whether a lease counts for the version. A new leader may not know its holder yet."""
+        if self._version and holder is UNKNOWN:
+            return self._version_takes(self._scheduler.ready.needs(leased))
+        return not self._version or self._version in holder.versions
 
     def startable(self) -> int:
         """Count the slots of the due jobs that could start. Call either this or `awaits`, once."""
         resumptions = self._scheduler.ready.sets_of(self._queue, only_resumptions=True)
         room = self._limiter.room(self._now_ms) + len(resumptions or ())
         room, slots = min(room, self._limiter.room_for_resumptions()), 0
-        for jobs, per_slot in self._groups(self._has_code):
+        is_wanted = self._version_takes if self._version else self._fleet_takes
+        for jobs, per_slot in self._groups(is_wanted):
             if not room:
                 break
             jobs = min(jobs, room)
             room, slots = room - jobs, slots + ceil(jobs / per_slot)
+        if room and not (slots or self._version):
+            return int(any(jobs for jobs, _ in self._groups(self._may_find_worker)))
         return slots
 
     def awaits(self, worker: str) -> bool:
@@ -74,29 +96,46 @@ class SlotCount:
         scheduler, queue = self._scheduler, self._queue
         if not self._limiter.room_for_resumptions():
             return False
-        is_known = any(entry.queue == queue for entry in scheduler.workers.of_worker(worker))
+        own = [one.profile for one in scheduler.workers.of_worker(worker) if one.queue == queue]
 
         def takes(needs: Needs) -> bool:
-            tags = tuple(tag for tag in needs[0] if not tag.startswith(UNLIKE_TAG))
-            able = [x for x in scheduler.workers.able(queue, tags, needs[1]) if x.worker == worker]
-            return not is_known or any(UNLIKE_TAG + one.code not in needs[0] for one in able)
+            return not own or own[0] is UNKNOWN or self._roster.takes(own[0], needs)
 
         if any(jobs for jobs, _ in self._groups(takes)):
             return True
         return any(map(takes, scheduler.limits.gates.delayed(queue, self._now_ms)))
 
-    def _has_code(self, needs: Needs) -> bool:
-        """Whether more workers would help: they have the job's version, and accept it."""
-        tags, task = frozenset(needs[0]), needs[1]
-        pinned, workers = versions_in(tags), self._scheduler.workers
-        declined = {tag.removeprefix(UNLIKE_TAG) for tag in tags if tag.startswith(UNLIKE_TAG)}
-        codes = {one.code for one in workers.of_queue(self._queue)} if declined else None
-        if codes and codes <= declined:
+    def _version_takes(self, needs: Needs) -> bool:
+        """A version that has had no worker in the queue is taken to have every task and tag."""
+        roster, version = self._roster, self._version
+        if known := [x for x in (*roster.current, *roster.stored) if version in x.versions]:
+            return bool(roster.able(needs, known))
+        if _needs_version(needs):
+            return VERSION_TAG + version in needs[0]
+        return version not in self._state.draining_versions
+
+    def _fleet_takes(self, needs: Needs) -> bool:
+        """More workers would be like the current ones or, without active ones, like the last."""
+        roster = self._roster
+        if roster.able(needs, roster.current):
+            return True
+        if _needs_version(needs) or roster.current - roster.draining:
             return False
-        if self._version:
-            is_draining = self._version in self._state.draining_versions
-            return self._version in pinned if pinned else not is_draining
-        return not pinned or bool(workers.able(self._queue, (VERSION_TAG + pinned[0],), task))
+        last = [one for one in roster.stored if one in roster.active][-1:]
+        return roster.able(needs, last) == last
+
+    def _may_find_worker(self, needs: Needs) -> bool:
+        """Whether to try one worker: of another fleet, or with code that has not run yet."""
+        roster, workers = self._roster, self._scheduler.workers
+        sets = self._scheduler.ready.sets_of(self._queue)
+        if sets is None or _needs_version(needs):
+            return False
+        waited_ms = self._now_ms - (sets.oldest_due_of(*needs) or 0)
+        if waited_ms < _ABSENT_FLEET_MS and roster.able(needs, roster.active):
+            return True
+        seen_ms = workers.last_seen_ms(self._queue)
+        is_unseen = seen_ms is None or waited_ms <= workers.monotonic_ms() - seen_ms
+        return is_unseen and not roster.current
 
     def _groups(self, is_wanted: Callable[[Needs], bool]) -> Iterator[tuple[int, int]]:
         """Yield numbers of jobs that keys and named limits allow, and how many share a slot."""
@@ -146,3 +185,7 @@ class SlotCount:
             self._places[use.limit, use.key] += jobs
             self._costs[use.limit, use.key] += jobs * use.cost
         return jobs
+
+
+def _needs_version(needs: Needs) -> bool:
+    return needs[1].endswith(LEFTOVER) or any(tag.startswith(VERSION_TAG) for tag in needs[0])

@@ -10,11 +10,11 @@ queue, so an API key that is limited to some queues sees and changes only their 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Final
 
-from timeball.cluster.dispatch.claims.needs import tasks_taken, versions_in
-from timeball.wheel import NOTHING, Tasks
+from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.wheel import Tasks
 
 LISTED_MS: Final = 30_000
 """How long a worker is listed after its next request could be expected."""
@@ -24,6 +24,9 @@ _ENTRY_WEIGHT: Final = 20
 """An entry weighs this much, plus one for each task that it names."""
 _EXPIRED_AT_ONCE: Final = 8
 _MAX_STORE_PROBLEMS: Final = 2_000
+_MAX_VACATED: Final = 10_000
+UNKNOWN: Final = Profile()
+"""The profile of a worker that has sent only heartbeats. Compare it by identity."""
 
 
 class Presence:
@@ -38,11 +41,7 @@ class Presence:
         """When its latest claim arrived, if one has in this term."""
         self.store_failed_ms = 0
         """When it began to report a problem with its object store."""
-        self.tasks: Tasks = None
-        """None if the worker takes any task, or has not said yet."""
-        self.tags = NOTHING
-        self.code = ""
-        """The hash of its tasks' parameters (see `declines`); "" until it has claimed."""
+        self.profile = UNKNOWN
         self.host = ""
         self.version = ""
         self.concurrency = 0
@@ -51,15 +50,15 @@ class Presence:
 class WorkerRegistry:
     """The entries of one leader term."""
 
-    def __init__(self, monotonic_ms: Callable[[], int], draining: Collection[str] = ()) -> None:
-        """`draining` is a live view of the versions that get only their pinned runs."""
-        self._draining = draining
+    def __init__(self, monotonic_ms: Callable[[], int]) -> None:
         self.monotonic_ms: Final = monotonic_ms
         self._started_ms = monotonic_ms()
         self._by_queue: dict[str, dict[str, Presence]] = {}
         self._by_worker: dict[str, dict[str, Presence]] = {}
         self._by_age: OrderedDict[Presence, None] = OrderedDict()
         self._weight = 0
+        self._vacated_ms: dict[str, int] = {}
+        """By queue, until when the workers of its dropped entries were running."""
         self._store_problems: dict[Presence, tuple[str, str]] = {}
 
     def __len__(self) -> int:
@@ -83,20 +82,29 @@ class WorkerRegistry:
         presence.until_ms = max(presence.until_ms, now_ms + next_within_ms + LISTED_MS)
         return presence
 
-    def serves(self, worker: str, queue: str, tasks: Tasks, next_within_ms: int) -> Presence:
-        """Like `heard`, for a request that names the worker's tasks."""
-        presence = self.heard(worker, queue, next_within_ms)
-        if presence.tasks is not tasks:
-            self._weight += _count(tasks) - _count(presence.tasks)
-            presence.tasks = tasks
-            self._make_room()
-        return presence
+    def set_profile(self, presence: Presence, profile: Profile) -> None:
+        """Record what a worker can run. Only `Rosters` calls this."""
+        self._weight += _count(profile.tasks) - _count(presence.profile.tasks)
+        presence.profile = profile
+        self._make_room()
+
+    def last_seen_ms(self, queue: str) -> int | None:
+        """Return when a queue last had a worker, if it has had one in this term."""
+        times = [one.seen_ms for one in self._by_queue.get(queue, {}).values()]
+        if queue in self._vacated_ms:
+            times.append(self._vacated_ms[queue])
+        return max(times) if times else None
 
     def remove(self, presence: Presence) -> None:
         """Drop an entry."""
         del self._by_age[presence]
         self._store_problems.pop(presence, None)
-        self._weight -= _ENTRY_WEIGHT + _count(presence.tasks)
+        self._weight -= _ENTRY_WEIGHT + _count(presence.profile.tasks)
+        vacated, now_ms = self._vacated_ms, self.monotonic_ms()
+        if len(vacated) >= _MAX_VACATED:
+            vacated.clear()
+        ran_ms = now_ms if presence.until_ms > now_ms else presence.seen_ms
+        vacated[presence.queue] = max(ran_ms, vacated.get(presence.queue, ran_ms))
         _delete(self._by_queue, presence.queue, presence.worker)
         _delete(self._by_worker, presence.worker, presence.queue)
 
@@ -131,41 +139,18 @@ class WorkerRegistry:
         workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
         return workers is not None and any(one.until_ms > now_ms for one in workers.values())
 
-    def unserved(self, queue: str, tasks: Collection[str]) -> set[str]:
-        """Return those of `tasks` that no current worker of a queue takes."""
-        left = set(tasks)
-        workers = self._by_queue.get(queue)
-        if workers is not None:
-            now_ms = self.monotonic_ms()
-            for presence in workers.values():
-                if not left:
-                    break
-                if presence.until_ms > now_ms:
-                    taken = tasks_taken(presence.tasks, presence.tags, self._draining)
-                    left = set() if taken is None else left - taken
-        return left
-
     def of_queue(self, queue: str) -> list[Presence]:
         """Return a queue's current entries."""
         workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
         return [] if workers is None else [one for one in workers.values() if one.until_ms > now_ms]
-
-    def able(self, queue: str, requires: tuple[str, ...], task: str) -> list[Presence]:
-        """Return the current entries of a queue that would take an execution with these needs."""
-        found = []
-        for presence in self.of_queue(queue):
-            taken = tasks_taken(presence.tasks, presence.tags, self._draining)
-            if (taken is None or task in taken) and presence.tags.issuperset(requires):
-                found.append(presence)
-        return found
 
     def by_version(self) -> dict[str, list[Presence]]:
         """Return the current entries of the workers that have a version, by version."""
         found: dict[str, list[Presence]] = {}
         now_ms = self.monotonic_ms()
         for presence in self._by_age:
-            if presence.tags and presence.until_ms > now_ms:
-                for version in versions_in(presence.tags):
+            if presence.profile.tags and presence.until_ms > now_ms:
+                for version in presence.profile.versions:
                     found.setdefault(version, []).append(presence)
         return found
 

@@ -6,30 +6,39 @@ from collections.abc import Callable
 from itertools import chain, islice
 
 from timeball.client.messages import VersionView
+from timeball.cluster.services.leftovers import ByVersion
 from timeball.cluster.services.node import Services
 from timeball.cluster.wire.ids import encode_execution_id
 
 _WORKERS_SHOWN, _RUNS_SHOWN = 100, 10
 
 
-def versions_of(services: Services, may_use: Callable[[str], bool]) -> list[VersionView]:
+def versions_of(
+    services: Services, may_use: Callable[[str], bool], leftovers: ByVersion | None = None
+) -> list[VersionView]:
     """Render the versions as far as they concern the allowed queues. Raises NotServing."""
     state, served = services.state, services.dispatcher.workers().by_version()
-    views = []
-    for name in sorted({*served, *state.durable.pinned}):
+    views, leftovers = [], leftovers or {}
+    for name in sorted({*served, *leftovers, *state.durable.pinned}):
         entries = [entry for entry in served.get(name, ()) if may_use(entry.queue)]
         pinned = state.durable.pinned.get(name, {})
         counts = {queue: len(pinned[queue]) for queue in sorted(pinned) if may_use(queue)}
+        left = {queue: each for queue, each in leftovers.get(name, {}).items() if may_use(queue)}
+        counts |= {queue: counts.get(queue, 0) + each.count for queue, each in left.items()}
         if not (entries or counts):
             continue
         with_workers = {entry.queue for entry in entries}
         stuck_first = sorted(counts, key=with_workers.__contains__)
-        examples = islice(chain.from_iterable(pinned[queue] for queue in stuck_first), _RUNS_SHOWN)
+        held = [
+            chain(pinned.get(x, ()), left[x].examples if x in left else ()) for x in stuck_first
+        ]
+        examples = islice(chain.from_iterable(held), _RUNS_SHOWN)
         views.append(
             VersionView(
                 name=name,
                 draining=name in state.draining_versions,
                 runs=sum(counts.values()),
+                unpinned=sum(each.count for each in left.values()),
                 queues=counts,
                 workers=sorted({entry.worker for entry in entries})[:_WORKERS_SHOWN],
                 stuck={queue: n for queue, n in counts.items() if queue not in with_workers},

@@ -133,6 +133,7 @@ class StateReader:
         """By queue and app."""
         self.served: Collection[str] = store.served
         """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
+        self.worker_profiles = store.worker_profiles
         self.draining_versions: Collection[str] = store.draining_versions
         self.pending = store.pending
         """Every scheduled execution by its due time."""
@@ -184,6 +185,11 @@ class StateReader:
     def applied_index(self) -> int:
         """The index of the latest entry applied; 0 before the first."""
         return self._store.applied_index
+
+    @property
+    def roster_changes(self) -> int:
+        """Rises whenever `worker_profiles` or `draining_versions` changes."""
+        return self._store.roster_changes
 
     @property
     def backlog(self) -> int:

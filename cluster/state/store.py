@@ -33,6 +33,7 @@ from timeball.cluster.state.indexes.registries import (
     BulkActions,
     Declarations,
     RowReceipts,
+    WorkerProfiles,
 )
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
@@ -139,6 +140,9 @@ class Store:
         self.store_uses: dict[tuple[str, str], StoreUse] = {}
         self.served: dict[str, None] = {}
         """The queues that have ever had a worker; see `features.workers`."""
+        self.worker_profiles = WorkerProfiles()
+        self.roster_changes = 0
+        """Counts the changes of the profiles and the draining versions. It is not stored."""
         self.draining_versions: dict[str, None] = {}
         """The versions whose workers get only their pinned runs, oldest first."""
         self.api_keys = ApiKeys()
@@ -286,6 +290,7 @@ class Store:
             + _DECLARED_QUEUE_BYTES * len(self.declarations.queues)
             + _SERVED_QUEUE_BYTES * (len(self.served) + len(self.draining_versions))
             + _STORE_USE_BYTES * len(self.store_uses)
+            + self.worker_profiles.size
             + self.outbox.size
             + self.api_keys.size
             + self.audit.size

@@ -37,6 +37,7 @@ from timeball.cluster.state.schema.operations import (
     HoldLimit,
     InstructWorker,
     LetThrough,
+    RecordProfiles,
     ServeQueues,
     SetBudget,
     SetPaused,
@@ -48,6 +49,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
 from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
 from timeball.cluster.state.schema.streams import Append, Items
+from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 
 ROOT = Path(__file__).resolve().parents[2]
 SCALARS = (int, float, str, bytes, bytearray, enum.Enum, type(None))
@@ -279,6 +281,7 @@ def durable_state():
     run = driver.submit(options=Options(pin="shop"))
     driver.apply(Claim("w", "", 60_000, [(run.job.id, run.nominal_ms)], ("version:shop@1",)))
     driver.apply(DrainVersion("shop@1", True))
+    driver.apply(RecordProfiles([WorkerProfile("r", ("shop",), ("gpu",), ("order",), "c0de")]))
     driver.apply(ConfigureQueue(run.job.queue, -1, QueueChange(max_concurrency_per_key=1)))
     for key in ("ends", "cleans up", "holds"):
         options = Options(concurrency_key=key, cleanup_timeout_ms=60_000, hold_key=True)

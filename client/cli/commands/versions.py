@@ -18,7 +18,7 @@ def versions() -> None:
 @versions.command("list")
 @with_client
 def list_versions(cli: CliContext) -> None:
-    """List each version with its workers and the unfinished runs that are pinned to it."""
+    """List each version with its workers and the unfinished runs that need them."""
     cli.show(cli.call(lambda client: client.versions()), _table)
 
 
@@ -26,7 +26,7 @@ def list_versions(cli: CliContext) -> None:
 @click.argument("version")
 @with_client
 def drain(cli: CliContext, version: str) -> None:
-    """Give the workers of VERSION, such as shop@1.4, only the runs that are pinned to it."""
+    """Give the workers of VERSION, such as shop@1.4, only the jobs that no other can take."""
     _show_state(cli, cli.call(lambda client: client.drain_version(version)))
 
 

@@ -10,6 +10,7 @@ import asyncio
 
 from timeball.client.api.client import Client
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.client.worker.idle_leases import is_idle
 from timeball.client.worker.session import Session
 from timeball.client.worker.shared import log
 
@@ -21,28 +22,48 @@ EMPTY_CHECKS = 3
 async def stop_when_empty(session: Session, client: Client, worker: str) -> None:
     """Request the stop. An outage delays it, and any other error stops the worker with it."""
     empty_checks, finished = 0, 0
+    left: list[str] | None = None
     while empty_checks < EMPTY_CHECKS:
         await asyncio.sleep(CHECK_S)
         try:
-            is_empty = await _are_empty(session, client, worker)
+            left = await _left_if_empty(session, client, worker)
         except (Unavailable, OutcomeUnknown, Overloaded):
-            is_empty = False
+            left = None
         except TimeballError as error:
             log.error("cannot check for empty queues, which needs release 0.15: %s", error)
             session.error = session.error or error
             break
         before, finished = finished, sum(one.slots.finished for one in session.fetchers.values())
-        is_idle = finished == before and not session.held()
-        empty_checks = empty_checks + 1 if is_empty and is_idle else 0
+        has_worked = finished != before or _is_working(session)
+        empty_checks = 0 if left is None or has_worked else empty_checks + 1
     else:
-        log.info("worker %s stops, because its queues are empty", worker)
+        if left:
+            log.warning("worker %s stops, because it can start no job: %s", worker, "; ".join(left))
+        else:
+            log.info("worker %s stops, because its queues are empty", worker)
     session.request_stop(session.grace_ms)
 
 
-async def _are_empty(session: Session, client: Client, worker: str) -> bool:
-    if session.held():
-        return False
+def _is_working(session: Session) -> bool:
+    """A run that only waits takes no slot, and is suspended when the worker stops."""
+    return not all(map(is_idle, session.held()))
+
+
+async def _left_if_empty(session: Session, client: Client, worker: str) -> list[str] | None:
+    """Describe the jobs that the worker would leave. Return None if it still has work."""
+    if _is_working(session):
+        return None
+    texts = []
     for queue in session.fetchers:
-        if not (await client.queue_slots(queue, worker=worker)).is_empty:
-            return False
-    return True
+        slots = await client.queue_slots(queue, worker=worker)
+        if not slots.is_empty:
+            return None
+        if (left := slots.left) is not None:
+            kinds = {
+                "waiting": left.waiting,
+                "due later": left.later,
+                "due but held back": left.due,
+            }
+            if counts := [f"{count:,} {kind}" for kind, count in kinds.items() if count]:
+                texts.append(f"queue {queue!r} has {', '.join(counts)}")
+    return texts

@@ -18,6 +18,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_BODY_BYTES
+from timeball.client.messages.worker import MAX_WORKER_APPS
 from timeball.cluster.http.interface import RequestRules
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.inline_future import InlineFuture
@@ -165,6 +166,8 @@ class ClaimPreferences:
         self.loads_values: Final = _preferred(prefer, "values") == "stored"
         self.batches: Final = _preferred(prefer, "batches") == "whole"
         self.code: Final = _preferred(prefer, "code")[:32]
+        apps = _preferred(prefer, "apps").split("+")[:MAX_WORKER_APPS]
+        self.apps: Final = frozenset([app[:64] for app in apps if app.isascii() and app])
 
 
 @lru_cache(maxsize=64)

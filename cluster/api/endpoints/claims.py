@@ -100,6 +100,7 @@ class _PendingClaim(Deferred):
                 counts,
                 now_ms,
                 repeated_expiries(leases, counts) if counts else (),
+                _other_apps(leases, self._claim.apps) if self._claim.apps else (),
             ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
@@ -119,6 +120,15 @@ class _PendingClaim(Deferred):
         return True
 
 
+def _other_apps(leases: list[Lease], own: frozenset[str]) -> tuple[str, ...]:
+    others: tuple[str, ...] = ()
+    for lease in leases:
+        app = lease.execution.job.options.app
+        if app and app not in own and app not in others:
+            others += (app,)
+    return others
+
+
 @endpoints.post(
     "/v1/claims",
     summary="Lease due executions, waiting for some if necessary",
@@ -132,6 +142,7 @@ class _PendingClaim(Deferred):
             "`delivery=ahead`: with those, accept executions shortly before they are due. "
             "`share=N`: beyond N executions, take only an equal share with other waiting workers. "
             "`code=HASH`: get no execution that a worker with this code has declined. "
+            "`apps=A+B`: get no job of another app whose own workers have its task. "
             "`batches=whole`: count a batch as one toward `max_executions`. "
             "`values=stored`: accept references to the object store."
         ),
@@ -164,6 +175,7 @@ def claim_executions(call: ApiCall) -> Deferred:
         ahead=preferences.ahead,
         code=preferences.code,
         batches=preferences.batches,
+        apps=preferences.apps,
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:

@@ -59,7 +59,7 @@ from timeball.cluster.api.parsing.preconditions import (
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.parsing.task_calls import keys_after_edit
-from timeball.cluster.api.parsing.tasks import called_task, task_after_update
+from timeball.cluster.api.parsing.tasks import called_task, split_app, task_after_update
 from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.jobs import marked_call, render_next_fires
 from timeball.cluster.api.writes.admin import Write
@@ -204,6 +204,7 @@ def _parse_change(
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
         payload = with_references(job.payload, decode_value(body.payload, "payload"))
+        payload = split_app(payload)[0] if called_task(payload) else payload
         declared = services.state.declarations.tasks.sensitive
         payload = with_declared_mark(declared, job.queue, called_task(payload), payload)
         given["payload"] = pack_at_level(services.state.level, payload, "payload")

@@ -24,6 +24,7 @@ from timeball.cluster.api.parsing.preconditions import (
 )
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.services.queues import queue_details, queue_rate, queue_view, settings_of
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
@@ -118,10 +119,23 @@ async def get_queue_slots(call: ApiCall) -> messages.QueueSlots:
     while dispatcher.is_loading:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     count = dispatcher.count_slots(name, version)
-    running, is_empty = count.running(), None
-    if worker is not None:
-        is_empty = not (running or dispatcher.count_slots(name).awaits(worker))
-    return messages.QueueSlots(running + count.startable(), running, is_empty)
+    running = count.running()
+    if worker is None:
+        return messages.QueueSlots(running + count.startable(), running)
+    # What other versions run cannot become the work of a draining one.
+    state, entries = call.services.state, dispatcher.workers().of_worker(worker)
+    versions = [x for one in entries if one.queue == name for x in one.profile.versions]
+    own = dispatcher.count_slots(
+        name, next((x for x in versions if x in state.draining_versions), "")
+    )
+    counts, due = state.queues.get(name) or QueueCounts(name), dispatcher.ready_depth(name)
+    later = max(counts.scheduled - counts.suspended - due, 0)
+    return messages.QueueSlots(
+        running + count.startable(),
+        running,
+        is_empty=not (own.running() or own.awaits(worker)),
+        left=messages.JobsLeft(counts.suspended + counts.idle, later, due),
+    )
 
 
 @endpoints.put(

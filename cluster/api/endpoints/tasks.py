@@ -111,7 +111,8 @@ async def enqueue_task(call: ApiCall) -> HandlerResult:
         job, parser.debounced, warnings = job_of_call(task, body, key, as_written=as_written)
         if call.scope is not None:
             job = call.scope.confine(job, "", key)
-        return _joining_same_spelling(call, parser.build(job, ""), job, body.args), warnings
+        built = parser.build(job, "", app=task.app)
+        return _joining_same_spelling(call, built, job, body.args), warnings
 
     parsed, warnings = parse(as_written=False)
     if services.state.reuses_key(parsed.job):

@@ -252,7 +252,7 @@ async def rerun_job(call: ApiCall) -> HandlerResult:
         limits, key, warnings = keys_after_edit(services.state, job, payload)
         copy = replace(copy, limits=limits, batch=copy.batch and replace(copy.batch, key=key))
     parser = JobParser(call, request_id, checksummed=True)
-    parsed = parser.build(copy, "")
+    parsed = parser.build(copy, "", app=job.options.app)
     pending = PendingCreate(call, request_id, parsed, parser.checksum, warnings)
     await all_results([pending.future])
     return pending.finish()

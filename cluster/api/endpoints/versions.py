@@ -12,6 +12,7 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
 from timeball.cluster.api.errors.rejections import no_such_execution
 from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.services.leftovers import find_leftovers
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -71,7 +72,8 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
     replies={200: Reply(messages.VersionList, "The versions.")},
 )
 async def list_versions(call: ApiCall) -> messages.VersionList:
-    return messages.VersionList(versions_of(call.services, call.may_use))
+    leftovers = await find_leftovers(call.services)
+    return messages.VersionList(versions_of(call.services, call.may_use, leftovers))
 
 
 @endpoints.post(
@@ -162,11 +164,12 @@ def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
         write = Write(call, ChangeStatus)
         write.context = "".join(_warnings(call, name))  # so that a repeat gets the same
         await write.propose(operations.DrainVersion(name, draining))
-        call.services.dispatcher.renew_claims(messages.VERSION_TAG + name)
         return messages.VersionState(name, draining, [write.context] if write.context else [])
 
 
-_declare_state_change("drain", True, "Give a version's workers only the runs that are pinned to it")
+_declare_state_change(
+    "drain", True, "Give a version's workers only the jobs that no other can take"
+)
 _declare_state_change("resume", False, "Give a version's workers any job again")
 
 

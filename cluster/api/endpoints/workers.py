@@ -21,16 +21,23 @@ from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.dispatch.claims.needs import versions_in
-from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
+from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.cluster.dispatch.worker_registry import LISTED_MS, UNKNOWN, Presence
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.search.summaries import marked_payload, summarize
-from timeball.cluster.services.node import Services
+from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_SERVED_QUEUES
-from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker, ServeQueues
+from timeball.cluster.state.schema.operations import (
+    QUIET,
+    TERMINATE,
+    InstructWorker,
+    Operation,
+    ServeQueues,
+)
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.query import (
@@ -168,12 +175,18 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
         call.require_access(served.queue)
         call.services.require_queue(served.queue, f"queues[{place}].")
     registry, problem = call.services.dispatcher.workers(), body.store_problem
+    rosters, entries = call.services.dispatcher.rosters(), []
     for served in body.queues:
         tasks = task_set(served.tasks) if served.tasks else None
-        entry = registry.serves(name, served.queue, tasks, 0)
+        entries.append(entry := registry.heard(name, served.queue, 0))
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
-        entry.tags = frozenset(served.tags) or entry.tags
+        known = entry.profile  # a worker of an earlier release says the rest only in its claims
+        tags, apps = frozenset(served.tags) or known.tags, frozenset(served.apps) or known.apps
+        if (
+            profile := Profile(tasks, tags, apps, served.code or known.code)
+        ) != known or known is UNKNOWN:
+            rosters.set_profile(entry, profile)
         registry.set_store_problem(entry, (problem.store, problem.detail) if problem else None)
     if problem is not None:
         warnings = (messages.outage_warning(problem.store),)
@@ -181,15 +194,17 @@ async def describe_worker(call: ApiCall) -> messages.WorkerRegistered:
             messages.Success(x.execution_id, x.token, warnings=warnings) for x in problem.waiting
         ]
         annotate(call, [(report.execution_id, report) for report in held])
-    state = call.services.state
+    state, profiles = call.services.state, rosters.to_record(entries)
+    writes: list[Operation] = [] if profiles is None else [profiles]
     new = [served.queue for served in body.queues if served.queue not in state.served]
     if (
         new
         and state.level >= feature_levels.SERVED_QUEUES
         and len(state.served) < MAX_SERVED_QUEUES
     ):
-        with suppress(ConsensusError):  # the worker repeats its description
-            await call.services.propose(ServeQueues(new))
+        writes.append(ServeQueues(new))
+    with suppress(ConsensusError):  # the worker repeats its description
+        await all_results([call.services.propose(each) for each in writes])
     return messages.WorkerRegistered(LISTED_MS)
 
 
@@ -340,7 +355,7 @@ def worker_view(
         host=next((one.host for one in entries if one.host), ""),
         version=next((one.version for one in entries if one.version), ""),
         queues=sorted(queues),
-        tasks=sorted({task for one in entries for task in one.tasks or ()}),
+        tasks=sorted({task for one in entries for task in one.profile.tasks or ()}),
         concurrency=sum(one.concurrency for one in entries) or None,
         running=len(held),
         executions=[_running_view(state, *one) for one in held[:EXECUTIONS_SHOWN]],

@@ -93,6 +93,8 @@ def weight_of_options(options: definitions.Options | None) -> int:
     if options is None:
         return 0
     texts = (options.concurrency_key, options.task, options.pin, *options.requires, *options.tags)
+    if options.app:
+        texts = (*texts, options.app)
     if options.debounce is not None:
         texts = (*texts, options.debounce.key, *options.debounce.per)
     if options.batch is not None:

@@ -27,6 +27,7 @@ from timeball.cluster.api.parsing.tasks import (
     called_task,
     check_task,
     refuse_masked,
+    split_app,
     with_task,
     without_headers,
     without_mark,
@@ -66,8 +67,8 @@ _Fields: TypeAlias = tuple[
 """The fields of `messages.NewJob` by position. Compiled code reads a tuple faster than a struct."""
 _FIRST_OPTION: Final = 10
 """`debounce` and the fields of `messages.JobOptions` start here. All their defaults are false."""
-_Source: TypeAlias = tuple[str, str, messages.Retry, tuple[Any, ...]]
-"""A job's queue, the task that its payload calls, its retry policy and its optional fields."""
+_Source: TypeAlias = tuple[str, str, str, messages.Retry, tuple[Any, ...]]
+"""A job's queue, the task that it calls, its app, its retry policy and its optional fields."""
 
 
 @mypyc_attr(acyclic=True)
@@ -118,12 +119,13 @@ class _Settings:
 
     def come_from(self, source: _Source) -> bool:
         """Return whether parsing these fields would give the same settings."""
-        queue, called, retry, optional = source
-        own_queue, own_called, own_retry, own_optional = self._source
+        queue, called, app, retry, optional = source
+        own_queue, own_called, own_app, own_retry, own_optional = self._source
         return (
             self._reusable
             and queue == own_queue
             and called == own_called
+            and app == own_app
             and (retry is own_retry or retry == own_retry)
             and optional == own_optional
         )
@@ -155,6 +157,7 @@ class JobParser:
         self._services: Final = services
         self._level: Final[int] = services.state.level
         self._sensitive: Final[dict[str, Any]] = services.state.declarations.tasks.sensitive
+        self._has_apps: Final[bool] = self._level >= feature_levels.JOB_APPS
         self._key: Final = key
         self._repeatable: Final = bool(request_id)
         self._now_ms: int | None = None
@@ -166,10 +169,15 @@ class JobParser:
         """Of the last job."""
 
     def build(
-        self, spec: messages.NewJob, prefix: str, former: definitions.Timetable | None = None
+        self,
+        spec: messages.NewJob,
+        prefix: str,
+        former: definitions.Timetable | None = None,
+        app: str = "",
     ) -> ParsedJob:
         """Convert one job. `former` is its previous timetable, if it is being replaced.
 
+        The job belongs to `app`, unless its payload names another.
         Raises InvalidRequest, NotFound or TooLarge, with `prefix` before the field name.
         """
         all_fields: tuple[Any, ...] = astuple(spec)
@@ -203,13 +211,18 @@ class JobParser:
             plan.settled()
         value = decode_value(sent, "payload", prefix)
         called = called_task(value)
+        if not (called and self._has_apps):
+            app = ""
+        elif "headers" in value:
+            value, named = split_app(value)
+            app = named or app
         marked = bool(called) and "sensitive" in value
         stored = value
         if called in self._sensitive:
             stored = with_declared_mark(self._sensitive, queue, called, value)
         if marked or stored is not value:
             refuse_masked(stored, prefix)
-        source: _Source = (queue, called, retry, all_fields[_FIRST_OPTION:])
+        source: _Source = (queue, called, app, retry, all_fields[_FIRST_OPTION:])
         recurs, settings = plan.timetable is not None, self._settings
         if settings is None or recurs or expires_at is not None or not settings.come_from(source):
             settings = self._parse_settings(spec, source, plan, value, prefix)
@@ -259,19 +272,25 @@ class JobParser:
     def _parse_settings(
         self, spec: messages.NewJob, source: _Source, plan: SchedulePlan, value: Any, prefix: str
     ) -> _Settings:
-        queue, called, retry, optional = source
+        queue, called, app, retry, optional = source
         policy, expires = parse_retry_policy(retry, prefix), spec.expires_at is not None
         given = None
         if expires or any(optional):
-            given = self._parse_options(spec, plan, value, called, prefix)
+            given = self._parse_options(spec, plan, value, called, app, prefix)
         named = called and self._tasks().accepts(queue, called)
         reusable = not expires and plan.timetable is None and spec.debounce is None
         return _Settings(
-            source, reusable, policy, given, with_task(given, called) if named else given
+            source, reusable, policy, given, with_task(given, called, app) if named else given
         )
 
     def _parse_options(
-        self, spec: messages.NewJob, plan: SchedulePlan, value: Any, called: str, prefix: str
+        self,
+        spec: messages.NewJob,
+        plan: SchedulePlan,
+        value: Any,
+        called: str,
+        app: str,
+        prefix: str,
     ) -> definitions.Options | None:
         """Convert the optional settings, except a task that the payload names too."""
         check_task(spec.task, called, prefix)
@@ -290,7 +309,11 @@ class JobParser:
             self._services.require_level(feature_levels.PINNED_RUNS, "a pinned job")
         if spec.debounce is not None:
             compared = value if self.debounced is None else {"args": self.debounced}
-            debounce = parse_debounce(spec, compared, called, prefix)
+            # The calls of two apps must not merge, but other calls must keep their stored keys.
+            is_shared = app and app in self._services.dispatcher.shared_by(spec.queue, called)
+            debounce = parse_debounce(
+                spec, compared, f"{app}/{called}" if is_shared else called, prefix
+            )
             # Checked here, so that a follow-up fails only its attempt.
             self._services.require_level(feature_levels.DEBOUNCE, "a debounced job")
             options = replace(options, debounce=debounce)

@@ -13,12 +13,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_TASK_NAME
 from timeball.cluster.search.arguments import MASK, outline_of
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.definitions import Options
 
 MAX_TASKS_PER_QUEUE: Final = 1_000
@@ -44,6 +46,22 @@ def without_headers(call: dict[Any, Any]) -> dict[Any, Any]:
     if isinstance(headers, dict) and _OUTPUTS_HEADER in headers:
         rest["headers"] = {_OUTPUTS_HEADER: headers[_OUTPUTS_HEADER]}
     return rest
+
+
+def split_app(call: dict[Any, Any]) -> tuple[dict[Any, Any], str]:
+    """Return a task's payload without the header that names its app, and that app or ""."""
+    headers = call.get("headers")
+    if not isinstance(headers, dict):
+        return call, ""
+    app = headers.get(APP_HEADER)
+    if not isinstance(app, str) or len(app) > MAX_QUEUE_CHARS:
+        return call, ""
+    rest = call.copy()
+    if len(headers) == 1:
+        del rest["headers"]
+    else:
+        rest["headers"] = {name: text for name, text in headers.items() if name != APP_HEADER}
+    return rest, app
 
 
 def without_mark(call: dict[Any, Any]) -> dict[Any, Any]:
@@ -117,14 +135,14 @@ def task_after_update(state: StateMachine, job: Job, payload: Any) -> str | None
     return None
 
 
-def with_task(options: Options | None, task: str) -> Options:
-    """Return a job's options with this task."""
-    return _only_task(task) if options is None else replace(options, task=task)
+def with_task(options: Options | None, task: str, app: str = "") -> Options:
+    """Return a job's options with this task of this app."""
+    return _only_task(task, app) if options is None else replace(options, task=task, app=app)
 
 
 @functools.lru_cache(maxsize=1024)
-def _only_task(task: str) -> Options:
-    return Options(task=task)
+def _only_task(task: str, app: str) -> Options:
+    return Options(task=task, app=app)
 
 
 @functools.lru_cache(maxsize=128)

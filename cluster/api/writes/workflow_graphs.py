@@ -20,7 +20,7 @@ from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.errors.rejections import refusal_error
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.parsing.tasks import called_task, without_headers, without_mark
+from timeball.cluster.api.parsing.tasks import called_task, split_app, without_headers, without_mark
 from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.services.node import Services, all_results
@@ -233,12 +233,14 @@ def _digest_of(
     name: str, spec: messages.NewStep, job: operations.NewJob, ignore_headers: bool
 ) -> int:
     """Hash a step. The packed payload would depend on the order of its keys."""
-    options = None if job.options is None else replace(job.options, task=spec.task).stored()
+    options = None if job.options is None else replace(job.options, task=spec.task, app="").stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, canonical_settings(job.retry))
     placing = (job.queue, job.priority, job.partition_key, canonical_settings(options))
     payload = spec.payload
     if called_task(payload):
-        payload = without_mark(without_headers(payload) if ignore_headers else payload)
+        payload = without_mark(
+            without_headers(payload) if ignore_headers else split_app(payload)[0]
+        )
     return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))
 
 

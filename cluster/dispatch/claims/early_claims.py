@@ -99,18 +99,19 @@ class EarlyClaims:
             if expected.table is None:
                 return
             queue, woken = expected.job.queue, (expected.job.id, expected.nominal_ms)
+            options = expected.job.options
             requires, task = self._ready.needs(expected)
         elif expected.first_ms > now_ms or expected.delay_ms or expected.timetable is not None:
             return
         else:
             options = expected.options or NO_OPTIONS
-            queue, requires, task = expected.queue, options.requires, options.task
+            queue, own = expected.queue, (options.requires, options.task)
+            requires, task = self._ready.unpinned_needs(queue, own, options.app)
         if self._limits.limiter(queue) is not None or queue in self._ready.without_room.gates:
             return
         waiter = self._claims.waiters.first_fitting(queue, requires, task)
         if waiter is None or self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
             return
         self._claims.waiters.leave(waiter)
-        own_task = expected.job.options.task if isinstance(expected, Execution) else task
-        claim = self._claims.operation_for(waiter, [], (own_task,))
+        claim = self._claims.operation_for(waiter, [], (options.task,))
         yield EarlyClaim(queue, claim, woken), 0, _BoundEarly(self._state, self._claims, waiter)

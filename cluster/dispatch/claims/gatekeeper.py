@@ -244,12 +244,6 @@ class Gatekeeper:
         gates = self.table.named.get(limit, NO_GATES)
         return {key: gate.waiting for key, gate in gates.items() if gate.waiting}
 
-    def behind_offers(self, queue: str, task: str) -> int:
-        """Count the executions of a task whose lanes wait only for a claim, without the heads."""
-        totals = self._queues.get(queue)
-        lanes = [] if totals is None else [x for x in self._lanes.values() if x.queue is totals]
-        return sum([lane.size - 1 for lane in lanes if lane.is_offered and lane.needs[1] == task])
-
     def delayed(self, queue: str, now_ms: int) -> set[Needs]:
         """Return the needs of the lanes that wait only for time to pass, or for others to end."""
         totals, found = self._queues.get(queue), set()

@@ -344,7 +344,10 @@ class ClaimMatcher:
         """Return the tasks for the log: the state refuses a job whose task changes meanwhile."""
         if self._state.level < feature_levels.TASKS:
             return None
-        return tuple(sorted({execution.job.options.task for execution in taken}))
+        tasks = {execution.job.options.task for execution in taken}
+        if self._ready.rosters:  # a draining version gets only the leftovers that the claim names
+            tasks.update([self._ready.needs(execution)[1] for execution in taken])
+        return tuple(sorted(tasks))
 
     def unbind(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """Stop counting executions as bound: their claim has its result."""

@@ -1,21 +1,30 @@
-"""What an execution needs of a claim, and what a claim offers, once apps have versions.
+"""How the ready queue files an execution: under the tags and the task name that a claim must have.
 
-A pinned execution requires the tag of its version. It is also filed under a task name of its own,
-such as "shop.order (shop@1.4)". A claim names that besides the plain name, and the claim of a
-draining version names only that, so it gets nothing but its own runs.
+| an execution that | also requires the tag | is filed under the task |
+|---|---|---|
+| is pinned | `version:shop@1.4` | `order (shop@1.4)` |
+| only a draining version can take | | `order (draining)` |
+| was declined | `unlike:CODE` | `order` |
+| has a task name that two apps use | `of-app:shop` | `order` |
+
+Tags alone cannot keep a claim from jobs that require none. So the claim of a draining version lacks
+the plain task names. `roster` decides what an execution needs, and what a claim offers.
 """
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from functools import lru_cache
+from typing import Final
 
 from timeball.cluster.dispatch.claims.lanes import Needs
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.durable import VERSION_TAG
-from timeball.wheel import Tasks
+from timeball.cluster.state.schema.worker_profiles import LEFTOVER
+
+UNLIKE_TAG: Final = "unlike:"
+APP_TAG: Final = "of-app:"
 
 
 def needs_of(execution: Execution, version: str) -> Needs:
@@ -24,15 +33,7 @@ def needs_of(execution: Execution, version: str) -> Needs:
     if not version:
         return options.requires, options.task
     requires = tuple(sorted({*options.requires, VERSION_TAG + version}))
-    return requires, options.task and _pinned_task(options.task, version)
-
-
-def tasks_taken(tasks: Tasks, tags: frozenset[str], draining: Collection[str]) -> Tasks:
-    """Return the task names for the claims of a worker that has these tasks and tags."""
-    versions = versions_in(tags)
-    if tasks is None or not versions:
-        return tasks
-    return _with_pinned(tasks, versions, any(version in draining for version in versions))
+    return requires, options.task and options.task + pinned_suffix(version)
 
 
 @lru_cache(maxsize=128)
@@ -41,11 +42,13 @@ def versions_in(tags: frozenset[str]) -> tuple[str, ...]:
     return tuple(sorted([x.removeprefix(VERSION_TAG) for x in tags if x.startswith(VERSION_TAG)]))
 
 
-@lru_cache(maxsize=128)
-def _with_pinned(tasks: frozenset[str], versions: tuple[str, ...], only: bool) -> frozenset[str]:
-    pinned = frozenset([_pinned_task(task, version) for task in tasks for version in versions])
-    return pinned if only else pinned | tasks
+@lru_cache(maxsize=256)
+def task_names(tasks: frozenset[str], versions: tuple[str, ...], draining: bool) -> frozenset[str]:
+    """Return the task names for the claims of a worker that has versions."""
+    suffixes = [LEFTOVER if draining else "", *map(pinned_suffix, versions)]
+    return frozenset([task + suffix for task in tasks for suffix in suffixes])
 
 
-def _pinned_task(task: str, version: str) -> str:
-    return f"{task} ({version})"
+def pinned_suffix(version: str) -> str:
+    """Return what follows the task name of an execution that is pinned to a version."""
+    return f" ({version})"

@@ -10,6 +10,7 @@ from typing import Final
 from timeball.cluster.dispatch.claims.lanes import Needs, QueueLanes
 from timeball.cluster.dispatch.claims.needs import needs_of
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
+from timeball.cluster.dispatch.claims.roster import Roster
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.model.counts import add_count
@@ -42,6 +43,8 @@ class ReadyWork:
         """The queues that have due executions in lanes. The `Gatekeeper` pushes only the heads."""
         self.unlike: dict[Execution, tuple[str, ...]] = {}
         """The further tags that declined executions require; see `declines`."""
+        self.rosters: dict[str, Roster] = {}
+        """Of the queues in which the needs of executions depend on the workers."""
         self.keyed: dict[str, dict[Needs, dict[tuple[str, KeyRight], int]]] = {}
         """The ready executions outside lanes, by queue, needs, concurrency key and right to it."""
         self._counted: dict[Execution, tuple[str, Needs, str, KeyRight]] = {}
@@ -49,10 +52,18 @@ class ReadyWork:
 
     def needs(self, execution: Execution) -> Needs:
         """Return what an execution needs of a claim."""
-        needs = needs_of(execution, execution.version)
+        version = execution.version
+        needs = needs_of(execution, version)
         if self.unlike and execution in self.unlike:
-            return tuple(sorted(needs[0] + self.unlike[execution])), needs[1]
+            needs = tuple(sorted(needs[0] + self.unlike[execution])), needs[1]
+        if self.rosters and not version:
+            return self.unpinned_needs(execution.job.queue, needs, execution.job.options.app)
         return needs
+
+    def unpinned_needs(self, queue: str, own: Needs, app: str) -> Needs:
+        """See `Roster.needs`."""
+        roster = self.rosters.get(queue)
+        return own if roster is None else roster.needs(own, app)
 
     def push(self, executions: Iterable[Execution], as_heads: bool = False) -> Iterable[str]:
         """Add due executions that are not ready yet, and return the names of their queues."""

@@ -34,6 +34,7 @@ class ClaimRequest:
         ahead: bool = False,
         code: str = "",
         batches: bool = False,
+        apps: frozenset[str] = NOTHING,
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -55,6 +56,7 @@ class ClaimRequest:
         """The hash of the worker's tasks and their parameters; see `declines`."""
         self.batches: Final = batches
         """Whether a whole batch counts as one execution."""
+        self.apps: Final = apps
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
 
@@ -64,7 +66,7 @@ class ClaimRequest:
             queue=self.queue, worker=self.worker, request_id=self.request_id,
             max_executions=self.max_executions, wait_ms=self.wait_ms, lease_ms=self.lease_ms,
             offered=offered, prefetch=self.prefetch, tasks=tasks, share=self.share,
-            ahead=self.ahead, code=self.code, batches=self.batches,
+            ahead=self.ahead, code=self.code, batches=self.batches, apps=self.apps,
         )  # fmt: skip
 
     def has_task(self, task: str) -> bool:

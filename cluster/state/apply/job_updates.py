@@ -79,6 +79,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         job.options.concurrency_key,
     ):
         return Changed(ChangeStatus.FIXED, job.id, job.version)
+    if not options.app and options.task == job.options.task:  # as in a put of the job's own view
+        options = replace(options, app=job.options.app)
     change = Change(
         new.payload,
         new.retry or DEFAULT_POLICY,

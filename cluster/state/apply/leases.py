@@ -116,8 +116,12 @@ def claim(store: Store, operation: Claim) -> list[int]:
     reserve = operation.reserve
     token = store.number_tokens(len(wanted))
     tokens: list[int] = []
+    is_draining = bool(store.draining_versions) and pins.is_draining(store, operation.offered)
     for job, nominal_ms in wanted:
-        leased = _lease(store, job, nominal_ms, token, worker, lease_ms, operation, reserve)
+        if is_draining and pins.is_new_work(store.execution(job, nominal_ms), operation.tasks):
+            leased = False
+        else:
+            leased = _lease(store, job, nominal_ms, token, worker, lease_ms, operation, reserve)
         tokens.append(token if leased else 0)
         token += 1
     granted = tokens if all(tokens) else [one for one in tokens if one]

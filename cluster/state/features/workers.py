@@ -1,4 +1,4 @@
-"""Workers: their instructions, their draining versions, and the queues and stores they have used.
+"""Workers: their instructions, profiles and draining versions, and the queues and stores used.
 
 A worker is identified only by the name that it claims with. An instruction is removed
 `bounds.INSTRUCTION_KEPT_MS` of log time after it was last given, so workers that exited long ago
@@ -15,11 +15,13 @@ from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     DrainVersion,
     InstructWorker,
+    RecordProfiles,
     ResetStores,
     ServeQueues,
     UseStores,
 )
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 from timeball.cluster.state.snapshot.format import InstructedRecord
 from timeball.cluster.state.store import Store
 
@@ -53,6 +55,15 @@ def serve_queues(store: Store, operation: ServeQueues) -> None:
             store.served[queue] = None
 
 
+def record_profiles(store: Store, operation: RecordProfiles) -> None:
+    """Store what workers can run. The leader chooses which profiles make room."""
+    store.roster_changes += 1
+    for key in operation.dropped:
+        store.worker_profiles.discard(key)
+    for profile in operation.added:
+        store.worker_profiles.put(profile)
+
+
 def use_stores(store: Store, operation: UseStores) -> None:
     """The first store of an app and queue stays, until the limit is reached."""
     for use in operation.uses:
@@ -74,6 +85,7 @@ def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
         return ChangeStatus.INVALID
     if operation.draining == (version in draining):
         return ChangeStatus.UNCHANGED
+    store.roster_changes += 1
     if not operation.draining:
         del draining[version]
         return ChangeStatus.CHANGED
@@ -119,6 +131,7 @@ FEATURE: Feature = Feature(
     rules={
         InstructWorker: instruct_worker,
         ServeQueues: serve_queues,
+        RecordProfiles: record_profiles,
         UseStores: use_stores,
         ResetStores: reset_stores,
         DrainVersion: drain_version,
@@ -147,6 +160,13 @@ FEATURE: Feature = Feature(
             str,
             lambda store: list(store.draining_versions),
             _load_draining,
+        ),
+        Section(
+            45,
+            feature_levels.WORKER_PROFILES,
+            WorkerProfile,
+            lambda store: list(store.worker_profiles),
+            lambda store, profile: store.worker_profiles.put(profile),
         ),
     ),
     rewind=_rewind,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from timeball.cluster.state.indexes.listings import SortedNames
-from timeball.cluster.state.model.sizes import string_bytes
+from timeball.cluster.state.model.sizes import profile_bytes, string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction, BulkRequest
 from timeball.cluster.state.schema.declarations import (
@@ -16,6 +16,11 @@ from timeball.cluster.state.schema.declarations import (
     TaskDeclaration,
 )
 from timeball.cluster.state.schema.outbox import RELEASED_KEPT, RowReceipt
+from timeball.cluster.state.schema.worker_profiles import (
+    MAX_PROFILE_BYTES,
+    ProfileKey,
+    WorkerProfile,
+)
 
 _KEY_BYTES = 600
 
@@ -72,6 +77,30 @@ class ApiKeys:
 
 def _key_size(key: ApiKey) -> int:
     return _KEY_BYTES + sum(map(string_bytes, (key.name, *key.queues)))
+
+
+class WorkerProfiles:
+    """What the workers of each queue can run, oldest first."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[ProfileKey, WorkerProfile] = {}
+        self.size = 0
+        """Their bytes in the memory budget."""
+
+    def __iter__(self) -> Iterator[WorkerProfile]:
+        return iter(list(self._by_key.values()))
+
+    def put(self, profile: WorkerProfile) -> None:
+        """Replace the profile that has the same key. Without room, only remove that."""
+        self.discard(profile.key)
+        if self.size + profile_bytes(profile) <= MAX_PROFILE_BYTES:
+            self._by_key[profile.key] = profile
+            self.size += profile_bytes(profile)
+
+    def discard(self, key: ProfileKey) -> None:
+        """Remove a profile, if it is present."""
+        if key in self._by_key:
+            self.size -= profile_bytes(self._by_key.pop(key))
 
 
 class BulkActions:

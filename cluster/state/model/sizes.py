@@ -24,6 +24,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
 )
 from timeball.cluster.state.schema.named_limits import Uses
+from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 
 KEPT_RECORD: Final = 400
 """The size of a record without payload, result and errors."""
@@ -137,6 +138,12 @@ def own_bytes(payload: bytes, partition_key: str, key: str, timetable: Timetable
     return size if timetable is None else size + _timetable_bytes(timetable)
 
 
+def profile_bytes(profile: WorkerProfile) -> int:
+    """Return the size of a worker's profile."""
+    texts = (profile.queue, profile.code, *profile.apps, *profile.tags, *profile.tasks)
+    return 3 * _STRUCT + _strings_bytes(texts)
+
+
 def settings_bytes(retry: RetryPolicy, options: Options) -> int:
     """Return what a retry policy and options add to the size of each job that has them."""
     size = 0
@@ -147,7 +154,7 @@ def settings_bytes(retry: RetryPolicy, options: Options) -> int:
         size += _STRUCT + string_bytes(options.task) + string_bytes(options.concurrency_key)
         size += _strings_bytes(options.tags) + _strings_bytes(options.requires)
         size += _DEADLINE if options.deadline_ms else 0
-        size += _uses_bytes(options.limits) + string_bytes(options.pin)
+        size += _uses_bytes(options.limits) + string_bytes(options.pin) + len(options.app)
         size += 0 if options.batch is None else _STRUCT + string_bytes(options.batch.key)
         workflow = options.workflow
         if workflow is not None:

@@ -152,6 +152,7 @@ OPTION_LEVELS: dict[str, int] = {
     "limits": feature_levels.NAMED_LIMITS,
     "pin": feature_levels.PINNED_RUNS,
     "batch": feature_levels.BATCH_JOBS,
+    "app": feature_levels.JOB_APPS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -186,6 +187,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pin: str = ""
     """The app to whose version each execution is pinned; see `apply.durable.pins`."""
     batch: Batch | None = None
+    app: str = ""
+    """The app that has enqueued it; see `dispatch.claims.roster`."""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -131,6 +131,10 @@ LAST_RESORT: Final = 16  # a stalled queue lets executions through, and keeps no
 STREAM_DEBTS: Final = 16  # streams of any size share a larger reserve; one that is cut short warns
 ORDERED_KEYS: Final = 16  # `hold_key` holds from the first lease, also without a checkpoint
 REMEMBERED_PARTS: Final = 16  # a part of a batch is remembered although all its jobs were refused
+JOB_APPS: Final = 16  # a job names the app that has enqueued it
+WORKER_PROFILES: Final = 16  # what workers can run is known while none is running
+CHECKED_DRAINS: Final = 16  # the state refuses new work to the claim of a draining version
+UNPINNED_RESTARTS: Final = 16  # what a run began with does not keep it on a version
 
 AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules in an outbox
 AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops

@@ -38,6 +38,7 @@ from timeball.cluster.state.schema.settings import (
     QueueSettings,
     RateLimit,
 )
+from timeball.cluster.state.schema.worker_profiles import ProfileKey, WorkerProfile
 from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096
@@ -1170,6 +1171,15 @@ class DrainVersion(AdminOperation, frozen=True, tag=102):
 
     version: str
     draining: bool
+
+
+class RecordProfiles(Operation, frozen=True, tag=160):
+    """Drop profiles of workers, and store others as the latest. Result: None."""
+
+    LEVEL = feature_levels.WORKER_PROFILES
+
+    added: Sequence[WorkerProfile]
+    dropped: Sequence[ProfileKey] = ()
 
 
 class DeclareTask(Operation, frozen=True, tag=150):

@@ -66,6 +66,7 @@ def is_valid_options(options: Options) -> bool:
     return (
         len(options.concurrency_key) <= bounds.MAX_KEY_CHARS
         and len(options.task) <= bounds.MAX_TASK_CHARS
+        and len(options.app) <= bounds.MAX_QUEUE_CHARS
         and len(options.pin) <= bounds.MAX_TAG_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)

@@ -120,6 +120,7 @@ from timeball.cluster.state.schema.settings import (
     QueueSettings,
     RateLimit,
 )
+from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
@@ -350,6 +351,20 @@ class Recorder:
             self.apply(
                 self.entries[-1][0] + 1, [*chosen, operations.Claim("w", "", 30_000, wanted)]
             )
+
+    def record_worker_profiles(self) -> None:
+        """Append entries that store, replace and drop profiles, and create the job of an app."""
+        old = WorkerProfile("mail", ("shop",), ("version:shop@1",), ("é", "send"), "c0de")
+        plain = WorkerProfile("mail", (), (), (), "")
+        chosen: list[AnyOperation] = [
+            operations.RecordProfiles([old, plain]),
+            operations.RecordProfiles([msgspec.structs.replace(old, tasks=("é",))], [plain.key]),
+            operations.CreateJobs(
+                "", [NewJob("apps", b"\xc0", options=Options(task="é", app="shop"))]
+            ),
+        ]
+        for operation in chosen:
+            self.apply(self.entries[-1][0] + 1, [operation])
 
     def record_store_uses(self) -> None:
         """Append entries in which workers record their stores, before and after a reset."""
@@ -1096,6 +1111,7 @@ def main() -> None:
     recorder.record_declared_queues(30)
     recorder.record_large_values()
     recorder.record_store_uses()
+    recorder.record_worker_profiles()
     recorder.record_deadlines_and_pauses(60)
     recorder.record_named_limits(150)
     recorder.record_deploys(40)

@@ -81,7 +81,7 @@ async def _propose(
     call.require_limits_of(job, options)
     payload = edited_payload(job, payload_of(ended), messages.RerunRequest())
     copy = copy_of(call, job, options, payload)
-    new = JobParser(call).build(copy, "").job
+    new = JobParser(call).build(copy, "", app=options.app).job
     await services.time_slice.wait_for_time()
     record = await continued_table(call, ended, first_dropped)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))

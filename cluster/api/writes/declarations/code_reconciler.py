@@ -38,6 +38,7 @@ from timeball.cluster.services.node import HOLD_S, Services
 from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id
@@ -104,7 +105,8 @@ class CodeReconciler:
             raise InvalidRequest.at(f"{prefix}tags", detail)
         definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
         former = None if job is None else job.timetable
-        parsed = self._reconciler.parser.build(definition, prefix, former)
+        app = declared.module.rpartition("/")[0][:MAX_QUEUE_CHARS]  # see `app_module`
+        parsed = self._reconciler.parser.build(definition, prefix, former, app)
         new = parsed.job
         assert new.timetable is not None
         if parsed.over is not None:

@@ -13,9 +13,11 @@ from collections.abc import Iterable
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import bounds
-from timeball.cluster.state.schema.durable import VERSION_TAG, Pin
+from timeball.cluster.state.schema import bounds, feature_levels
+from timeball.cluster.state.schema.durable import RESTART_NAME, VERSION_TAG, Pin
 from timeball.cluster.state.schema.operations import MoveRuns
+from timeball.cluster.state.schema.requests import KEPT_PREFIX
+from timeball.cluster.state.schema.worker_profiles import LEFTOVER
 from timeball.cluster.state.store import Store
 
 
@@ -32,21 +34,46 @@ def begin(store: Store, execution: Execution, offered: Iterable[str]) -> None:
             _set(store, execution, Pin(tag.removeprefix(VERSION_TAG), execution.token))
 
 
-def is_tentative(execution: Execution) -> bool:
-    """Return whether a lease has chosen the version, and that version has stored no checkpoint."""
-    table = execution.table
-    if table is None or table.pin is None:
+def is_draining(store: Store, offered: Iterable[str]) -> bool:
+    """Return whether a claim with these tags gets only pinned runs and leftovers."""
+    return store.level >= feature_levels.CHECKED_DRAINS and any(
+        tag.startswith(VERSION_TAG) and tag.removeprefix(VERSION_TAG) in store.draining_versions
+        for tag in offered
+    )
+
+
+def is_new_work(execution: Execution | None, tasks: tuple[str, ...] | None) -> bool:
+    """Return whether an execution is neither pinned, nor a leftover that the claim names.
+
+    The leader may have bound the claim before the drain, or before a restart removed the pin.
+    """
+    if execution is None or tasks is None or execution.version:
         return False
-    return table.pin.token != 0 and not table.checkpoints
+    task = execution.job.options.task
+    return bool(task) and task + LEFTOVER not in tasks
+
+
+def is_freed(execution: Execution, level: int, is_declined: bool) -> bool:
+    """Return whether an execution loses its pin if its worker returns it unstarted.
+
+    A lease must have chosen the version, and that version must have stored no checkpoint. An
+    earlier lease may have run it, even without a report, unless the version declines it.
+    """
+    table = execution.table
+    if table is None or table.pin is None or not table.pin.token:
+        return False
+    is_first = table.pin.token == execution.token
+    if level < feature_levels.UNPINNED_RESTARTS:
+        return (is_declined or is_first) and not table.checkpoints
+    if is_declined and is_first:  # all checkpoints are older, as those of a continuation are
+        return True
+    is_unused = all(x == RESTART_NAME or x.startswith(KEPT_PREFIX) for x in table.checkpoints)
+    return is_unused and (is_declined or is_first)
 
 
 def undo(store: Store, execution: Execution, is_declined: bool = False) -> None:
-    """Let any version begin an execution whose worker returns it without having started it.
-
-    An earlier lease may have run it, even without a report, unless the version declines it.
-    """
-    pin = None if execution.table is None else execution.table.pin
-    if pin and is_tentative(execution) and (is_declined or pin.token == execution.token):
+    """Let any version begin an execution whose worker returns it without having started it."""
+    if is_freed(execution, store.level, is_declined):
         _set(store, execution, None)
 
 

@@ -21,7 +21,7 @@ export function Versions() {
     ${table("Versions", data.versions, (version) => version.name, [
       { title: "Version", cell: (version) => version.name },
       { title: "State", cell: state },
-      { title: "Pinned runs", kind: "number roomy", cell: (version) => count(version.runs) },
+      { title: "Runs", kind: "number roomy", cell: (version) => count(version.runs) },
       { title: "Such as", kind: "optional", cell: example },
       { title: "Workers", kind: "fill below", cell: (version) => tags(version.workers) ?? "None" },
       can("admin") && { title: "Actions", kind: "actions", cell: controls },
@@ -42,7 +42,7 @@ function example({ examples: [id] }) {
 }
 
 /** @param {Api.VersionView} version */
-function controls({ name, draining, runs }) {
+function controls({ name, draining, runs, unpinned = 0 }) {
   const subject = `version ${name}`;
   async function toggle() {
     await send("POST", path`v1/versions/${name}/${draining ? "resume" : "drain"}`);
@@ -50,7 +50,7 @@ function controls({ name, draining, runs }) {
   }
   return [
     canOnCluster("admin") && actionButton(draining ? "Resume" : "Drain", subject, toggle),
-    runs > 0 && dialogButton("Move runs", subject, () => moveDialog(name, { version: name })),
+    runs > unpinned && dialogButton("Move runs", subject, () => moveDialog(name, { version: name })),
   ];
 }
 

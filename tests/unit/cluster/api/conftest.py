@@ -58,6 +58,7 @@ class Dispatch(Dispatcher):
     """The state that only a leader has."""
 
     is_loading = False
+    scheduler = None
 
     def __init__(self) -> None:
         pass
@@ -104,8 +105,11 @@ class Dispatch(Dispatcher):
     def draining_in(self, queue: str) -> list[str]:
         return []
 
-    def renew_claims(self, tag: str) -> None:
-        pass
+    def shared_by(self, queue, task):
+        return frozenset()
+
+    def rosters(self):
+        return SimpleNamespace(set_profile=lambda *_: None, to_record=lambda _: None)
 
     def workers(self) -> WorkerRegistry:
         return WorkerRegistry(lambda: 0)

@@ -80,6 +80,17 @@ async def test_a_message_leases_its_receiver_only_if_that_waits_for_it(world):
     assert claim.result()[0].execution is run.execution
 
 
+async def test_an_early_claim_does_not_pin_a_restarted_run_to_a_draining_version(world):
+    await world.write(create(replace(JOB, options=Options(task="chat", pin="shop"))))
+    (run,) = await world.claim(offered=["version:shop@1"], tasks=["chat"])
+    await world.write(op.DrainVersion("shop@1", True))
+    old = await waiting(world, worker="old", offered=["version:shop@1"], tasks=["chat"])
+    await waiting(world, worker="new", offered=["version:shop@2"], tasks=["chat"])
+    request = op.SendMessage(*run.name()[:2], "m", "1", b"\x01")
+    await submit(world, request, op.Suspend([Suspension(*run.name(), restart=b"\x01")]))
+    assert (run.execution.version, old.done()) == ("shop@2", False)
+
+
 async def test_an_early_claim_does_not_take_a_job_that_another_worker_has_released(world):
     hold = await world.job()
     (run,) = await world.claim()
@@ -146,7 +157,7 @@ async def test_a_claim_whose_offer_changes_while_it_is_bound_does_not_wait_again
     world.dispatcher.expect(create())
     world.commit.propose(op.CancelJobs([1]))
     await world.settle()
-    world.dispatcher.renew_claims("version:shop@1")
+    world.dispatcher.scheduler.claims.renew(lambda _: True)
     world.commit.commit()
     await world.settle()
     assert claim.result() == []

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from timeball.cluster.dispatch import worker_registry
+from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, WorkerRegistry
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options
@@ -168,8 +169,8 @@ def test_worker_registry_is_bounded_and_keeps_the_most_recent_workers(monkeypatc
     tasks = frozenset(map(str, range(80)))
     for number in range(500):
         now_ms[0] += 1
-        registry.serves("steady", "q", tasks, 0)
-        registry.serves(f"w{number}", f"q{number}", tasks, 0)
+        registry.set_profile(registry.heard("steady", "q", 0), Profile(tasks))
+        registry.set_profile(registry.heard(f"w{number}", f"q{number}", 0), Profile(tasks))
     assert len(registry) == len(registry.names()) == 10
     assert {"steady", "w499"} <= set(registry.names())
     now_ms[0] += LISTED_MS

@@ -1,0 +1,181 @@
+"""Builds the `Roster` of each queue, and keeps the ready queues and waiting claims in step with it.
+
+In most queues a roster changes nothing about how executions are filed. The others, in which a
+version is draining or two apps share a task name, are in `ReadyWork.rosters`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final
+
+from timeball.cluster.dispatch.claims.lanes import Needs
+from timeball.cluster.dispatch.claims.needs import versions_in
+from timeball.cluster.dispatch.claims.roster import Mismatch, Profile, Roster
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest
+from timeball.cluster.dispatch.worker_registry import UNKNOWN, Presence, WorkerRegistry
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.sizes import profile_bytes
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import RecordProfiles
+from timeball.cluster.state.schema.worker_profiles import (
+    MAX_PROFILE_BYTES,
+    MAX_PROFILES_PER_QUEUE,
+    WorkerProfile,
+)
+from timeball.wheel import Tasks
+
+_EXPIRY_CHECK_MS: Final = 1_000
+
+
+class Rosters:
+    """The rosters of one leader term."""
+
+    def __init__(
+        self,
+        state: StateMachine,
+        workers: WorkerRegistry,
+        filed_by: dict[str, Roster],
+        refile: Callable[[str], bool],
+        renew: Callable[[Callable[[ClaimRequest], bool]], None],
+    ) -> None:
+        """`refile` files a queue's due executions again. If it returns True, `refiled` follows."""
+        self._state = state
+        self._workers = workers
+        self._filed_by = filed_by
+        self._refile = refile
+        self._renew = renew
+        self._stored: dict[str, list[Profile]] = {}
+        self._latest: dict[str, Profile] = {}
+        self._draining: set[str] = set()
+        self._plain = Roster((), (), state.draining_versions, {})
+        self._misfiled: set[str] = set()
+        """The queues whose due executions may not require the tags of their apps yet."""
+        self._check_ms = 0
+
+    def of(self, queue: str) -> Roster:
+        """Return a queue's roster as it is now."""
+        current = [x.profile for x in self._workers.of_queue(queue) if x.profile is not UNKNOWN]
+        stored = self._stored.get(queue, ())
+        return Roster(current, stored, self._state.draining_versions, self._latest)
+
+    def able(self, queue: str, needs: Needs) -> list[Presence]:
+        """Return the current workers that take an execution, without the quiet ones."""
+        roster = self._filed_by.get(queue, self._plain)
+        return [one for one in self._claiming(queue) if roster.takes(one.profile, needs)]
+
+    def mismatch(self, queue: str, needs: Needs) -> Mismatch | None:
+        """Return why no worker is `able`, or None."""
+        profiles = {one.profile for one in self._claiming(queue)}
+        return self._filed_by.get(queue, self._plain).mismatch(needs, profiles)
+
+    def _claiming(self, queue: str) -> list[Presence]:
+        return [
+            x for x in self._workers.of_queue(queue) if x.worker not in self._state.instructions
+        ]
+
+    def offer(self, presence: Presence) -> tuple[frozenset[str], Tasks]:
+        """Return the tags and tasks for a worker's next claim."""
+        roster = self._filed_by.get(presence.queue, self._plain)
+        tags, tasks = roster.offer(presence.profile)
+        if tasks is not None and presence.queue in self._misfiled:
+            tasks = tasks.difference(roster.shared_tasks)
+        return tags, tasks
+
+    def set_profile(self, presence: Presence, profile: Profile) -> None:
+        """Note what a worker says that it can run."""
+        self._workers.set_profile(presence, profile)
+        if (roster := self._filed_by.get(presence.queue)) is not None:
+            if profile not in roster.current:
+                self._refresh(presence.queue)
+        elif profile.app_names:
+            self._refresh(presence.queue)
+
+    def reload(self) -> None:
+        """Read the stored profiles and the draining versions, which have changed."""
+        draining = set(self._state.draining_versions)
+        changed, self._draining = draining ^ self._draining, draining
+        self._stored, self._latest = {}, {}
+        for stored in self._state.worker_profiles:
+            self._stored.setdefault(stored.queue, []).append(profile := _from_stored(stored))
+            if not profile.is_draining(draining):
+                self._latest.update(dict.fromkeys(profile.app_names, profile))
+        served = self._workers.by_version() if changed else {}
+        affected = [one.queue for version in changed for one in served.get(version, ())]
+        for queue in sorted({*self._stored, *self._filed_by, *affected}):
+            self._refresh(queue)
+        if changed:
+            self._renew(lambda claim: not changed.isdisjoint(versions_in(claim.offered)))
+
+    def advance(self, monotonic_ms: int) -> None:
+        """Notice the workers that have stopped."""
+        if monotonic_ms >= self._check_ms:
+            self._check_ms = monotonic_ms + _EXPIRY_CHECK_MS
+            for queue, roster in list(self._filed_by.items()):
+                if roster.current != {one.profile for one in self._workers.of_queue(queue)}:
+                    self._refresh(queue)
+
+    def refiled(self, queue: str) -> None:
+        """Note that all due executions of a queue are filed by its present roster."""
+        if queue in self._misfiled:
+            self._misfiled.remove(queue)
+            self._renew(lambda claim: claim.queue == queue)
+
+    def _refresh(self, queue: str) -> None:
+        old, new = self._filed_by.pop(queue, self._plain), self.of(queue)
+        if new.replaced or new.shared_tasks:
+            self._filed_by[queue] = new
+        if old.shared_tasks != new.shared_tasks:
+            if self._refile(queue):
+                self._misfiled.add(queue)
+            self._renew(lambda claim: claim.queue == queue)
+        elif old.replaced != new.replaced or (new.replaced and old.active != new.active):
+            self._refile(queue)
+
+    def to_record(self, entries: Iterable[Presence]) -> RecordProfiles | None:
+        """Return the operation that stores a worker's profiles, if any is new and has room."""
+        state, added, dropped = self._state, [], []
+        free = MAX_PROFILE_BYTES - state.worker_profiles.size
+        for entry in entries if state.level >= feature_levels.WORKER_PROFILES else ():
+            queue, profile = entry.queue, entry.profile
+            if self._stored.get(queue, ())[-1:] == [profile]:
+                continue
+            if not _is_new(roster := self.of(queue), profile):
+                continue
+            new, room = _to_stored(queue, profile), min(free, state.free_bytes(queue))
+            growth, old = profile_bytes(new), _same_key(roster, profile)
+            if not old and (len(roster.stored) >= MAX_PROFILES_PER_QUEUE or growth > room):
+                absent = [one for one in roster.stored if one not in roster.current]
+                if not (old := sorted(absent, key=roster.active.__contains__)[:1]):
+                    continue
+            growth -= sum(profile_bytes(_to_stored(queue, one)) for one in old)
+            if growth <= max(room, 0):
+                free -= growth
+                added.append(new)
+                dropped += [_to_stored(queue, one).key for one in old]
+        return RecordProfiles(added, dropped) if added else None
+
+
+def _is_new(roster: Roster, profile: Profile) -> bool:
+    """A profile neither replaces nor overtakes one that has a worker, or they would take turns."""
+    if (same := _same_key(roster, profile)) != [profile]:
+        return roster.current.isdisjoint(same)
+    active = [one for one in roster.stored if one not in roster.draining]
+    of_fleet = [one for one in active if one.fleet == profile.fleet]
+    return profile in active and not roster.current.issuperset((active[-1], of_fleet[-1]))
+
+
+def _same_key(roster: Roster, profile: Profile) -> list[Profile]:
+    return [one for one in roster.stored if (one.apps, one.tags) == (profile.apps, profile.tags)]
+
+
+@lru_cache(maxsize=1_024)
+def _from_stored(stored: WorkerProfile) -> Profile:
+    tasks = frozenset(stored.tasks) or None
+    return Profile(tasks, frozenset(stored.tags), frozenset(stored.apps), stored.code)
+
+
+def _to_stored(queue: str, profile: Profile) -> WorkerProfile:
+    apps, tags = tuple(sorted(profile.apps)), tuple(sorted(profile.tags))
+    return WorkerProfile(queue, apps, tags, tuple(sorted(profile.tasks or ())), profile.code)

@@ -1,0 +1,31 @@
+"""What the workers of a queue can run, stored so that it is known while none is running."""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+import msgspec
+
+MAX_PROFILES_PER_QUEUE: Final = 16
+MAX_PROFILE_BYTES: Final = 8 * 1024 * 1024
+"""Of all profiles together."""
+LEFTOVER: Final = " (draining)"
+"""Follows the task name of an unpinned job that only a draining version can take."""
+
+ProfileKey: TypeAlias = tuple[str, tuple[str, ...], tuple[str, ...]]
+
+
+class WorkerProfile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The latest worker of a queue that had these apps and tags. All tuples are sorted."""
+
+    queue: str
+    apps: tuple[str, ...]
+    tags: tuple[str, ...]
+    tasks: tuple[str, ...]
+    """Empty if it takes any task."""
+    code: str
+
+    @property
+    def key(self) -> ProfileKey:
+        """A profile replaces the one that has the same key."""
+        return self.queue, self.apps, self.tags
