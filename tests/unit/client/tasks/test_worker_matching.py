@@ -205,9 +205,9 @@ async def test_until_empty_leaves_waiting_runs_and_retries_and_says_so(cluster, 
     caplog.set_level(logging.INFO, "timeball.worker")
 
     @app.task(name="wait")
-    async def wait() -> str:
-        async with asyncio.timeout(3_600):  # this keeps the run inside its worker
-            return await current_execution().receive("go", str)
+    async def wait() -> None:
+        # The plain sleep keeps the run inside its worker.
+        await asyncio.gather(current_execution().receive("go"), asyncio.sleep(3_600))
 
     @app.task(name="fail", retry=Retry(backoff="fixed", initial_ms=50_000))
     async def fail() -> None:
