@@ -69,6 +69,7 @@ def fields(**names_by_class: str) -> set[str]:
 
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
+    " roster_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",
     QueueCounts="leased_by_key leased_to_workflows idle",

@@ -10,6 +10,7 @@ from msgspec import msgpack, to_builtins
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.definitions.headers import APP_HEADER
 from timeball.client.errors import (
     Conflict,
     DuplicateJob,
@@ -145,6 +146,8 @@ async def preview_task(call: ApiCall) -> messages.TaskJobPreview:
     call.require_access(body.queue)
     task = _find(call, call.request.parameters["task"], body.queue)
     job, _, warnings = job_of_call(task, replace(body, args=decode_value(body.args, "args")), "")
+    if task.app and call.services.state.level >= feature_levels.JOB_APPS:
+        job.payload.setdefault("headers", {})[APP_HEADER] = task.app
     return messages.TaskJobPreview(to_builtins(job), warnings)
 
 

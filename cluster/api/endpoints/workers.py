@@ -20,7 +20,6 @@ from timeball.cluster.api.endpoints.reports import annotate
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.dispatch.claims.needs import versions_in
 from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, UNKNOWN, Presence
 from timeball.cluster.http.messages import Request
@@ -362,7 +361,7 @@ def worker_view(
         last_seen_at=render_timestamp(seen_ms),
         instruction=instruction_of(state.instructions, name),
         stuck=sum(attempt.error is not None for _, attempt in held),
-        app_versions=sorted({each for one in entries for each in versions_in(one.tags)}),
+        app_versions=sorted({each for one in entries for each in one.profile.versions}),
     )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import functools
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from msgspec import UNSET
 from msgspec.structs import asdict, astuple, replace
 from mypy_extensions import mypyc_attr
 
@@ -216,6 +217,8 @@ class JobParser:
         elif "headers" in value:
             value, named = split_app(value)
             app = named or app
+            if named and idempotency is not None and "headers" not in value:
+                spec = replace(spec, idempotency=_without_header_rule(idempotency))
         marked = bool(called) and "sensitive" in value
         stored = value
         if called in self._sensitive:
@@ -326,6 +329,14 @@ class JobParser:
         if self._namer is None:
             self._namer = TaskNamer(self._services.state)
         return self._namer
+
+
+def _without_header_rule(spec: messages.Idempotency) -> messages.Idempotency | None:
+    """Undo what a client has set only for the app's header, so that the checksum is as without."""
+    if spec.ignore_headers is not True:
+        return spec
+    rest = replace(spec, ignore_headers=UNSET)
+    return None if rest == messages.Idempotency() else rest
 
 
 def _parse_key_rule(

@@ -3,6 +3,9 @@
 from mutants.mutant import Mutant
 
 DECLINES = "cluster/dispatch/declines.py::Declines"
+ROSTER = "cluster/dispatch/claims/roster.py::Roster"
+SLOTS = "cluster/dispatch/usable_slots.py::SlotCount"
+LEFTOVER_RUNS = "test_job_that_only_a_draining_version_takes_runs_and_counts_until_then"
 PINS = "cluster/state/apply/durable/pins.py"
 DECLINED_ONCE = "test_job_with_a_new_argument_is_declined_once_and_runs_on_new_code"
 STAYS = "test_run_and_its_children_stay_while_new_work_goes_to_the_new_version"
@@ -93,26 +96,91 @@ RULES = (
     Mutant(
         "lost-decline-pins-for-ever",
         "A decline frees a job that an earlier lease of that version has pinned.",
-        f"{PINS}::undo",
-        "is_declined or pin.token",
-        "pin.token",
+        f"{PINS}::is_freed",
+        "is_unused and (is_declined or is_first)",
+        "is_unused and is_first",
         ["test_decline_frees_a_run_that_an_earlier_lease_has_pinned"],
     ),
     Mutant(
         "any-release-unpins",
         "A run that has begun keeps its version when a later lease is returned.",
-        f"{PINS}::undo",
-        "is_declined or pin.token == execution.token",
-        "True",
+        f"{PINS}::is_freed",
+        "is_unused and (is_declined or is_first)",
+        "is_unused",
         ["test_only_the_lease_that_pinned_a_run_unpins_it"],
     ),
     Mutant(
         "draining-version-takes-new-work",
-        "A draining version gets only its pinned runs.",
-        "cluster/dispatch/claims/needs.py::_with_pinned",
-        "pinned if only else pinned | tasks",
-        "pinned | tasks",
+        "A draining version gets only its pinned runs and leftovers.",
+        "cluster/dispatch/claims/needs.py::task_names",
+        'LEFTOVER if draining else ""',
+        'LEFTOVER, ""',
+        ["test_draining_version_leaves_jobs_to_a_successor_that_has_scaled_to_zero"],
+        hangs=True,
+    ),
+    Mutant(
+        "state-leases-new-work-to-a-draining-version",
+        "The state refuses a draining version's claim that was bound before a restart or a drain.",
+        f"{PINS}::is_new_work",
+        "return bool(task) and",
+        "return False and",
+        ["test_an_early_claim_does_not_pin_a_restarted_run_to_a_draining_version"],
+    ),
+    Mutant(
+        "any-job-is-a-leftover",
+        "A draining version gets no unpinned job that an active one can take.",
+        f"{ROSTER}.needs",
+        " and not self.able(needs, self.active)",
+        "",
         [STAYS],
+    ),
+    Mutant(
+        "leftover-is-stranded",
+        "A draining version gets the jobs that no active one can take.",
+        f"{ROSTER}.needs",
+        "needs = leftover",
+        "pass",
+        [LEFTOVER_RUNS],
+    ),
+    Mutant(
+        "later-leftover-is-not-counted",
+        "A version is not drained while a later job has arguments that only it understands.",
+        "cluster/services/leftovers.py::_is_misfit",
+        "return has_unknown or",
+        "return",
+        [LEFTOVER_RUNS],
+    ),
+    Mutant(
+        "due-jobs-keep-an-outdated-roster",
+        "Due jobs are filed again when the workers of their queue change.",
+        "cluster/dispatch/scheduler.py::Scheduler._refile",
+        "if not self.ready.depth(queue):",
+        "if True:",
+        ["test_all_kinds_of_jobs_wait_for_their_app_while_it_has_no_worker"],
+    ),
+    Mutant(
+        "app-runs-the-jobs-of-another",
+        "Two apps that share a task name get only their own jobs.",
+        f"{ROSTER}.needs",
+        "if app in self.shared_tasks.get(task, ()):",
+        "if False:",
+        ["test_two_apps_with_one_task_name_run_only_their_own_jobs"],
+    ),
+    Mutant(
+        "restart-value-keeps-the-pin",
+        "A version that declines a restarted run does not keep it.",
+        f"{PINS}::is_freed",
+        "if level < feature_levels.UNPINNED_RESTARTS:",
+        "if True:",
+        ["test_restarted_run_that_a_version_declines_goes_to_one_that_understands_it"],
+    ),
+    Mutant(
+        "version-counts-all-leases",
+        "The slots of a version leave out what other versions run.",
+        f"{SLOTS}._is_own",
+        "return not self._version or",
+        "return True or",
+        ["test_slots_of_a_version_leave_out_what_other_versions_run"],
     ),
     Mutant(
         "replayed-run-is-not-counted",
