@@ -1173,7 +1173,7 @@ class DrainVersion(AdminOperation, frozen=True, tag=102):
     draining: bool
 
 
-class RecordProfiles(Operation, frozen=True, tag=160):
+class RecordProfiles(Operation, frozen=True, tag=174):
     """Drop profiles of workers, and store others as the latest. Result: None."""
 
     LEVEL = feature_levels.WORKER_PROFILES
