@@ -76,6 +76,7 @@ services:
 
   # Runs the tasks in ./app/tasks.py. It needs an API key, so start it after the nodes:
   # docker compose up --wait timeball-workers
+  # In each deploy, first run `timeball deploy check tasks` and `timeball deploy apply tasks`.
   timeball-workers:
     <<: *container
     profiles: [workers]

@@ -1,5 +1,6 @@
 # Scales the workers of kubernetes.yaml between 0 and 20 pods. It needs KEDA 2.16 or later.
-# See docs/guides/deployment.md for the Secret.
+# See docs/guides/deployment.md for the Secret. If versions of an app run side by side, give each
+# its own Deployment and ScaledObject, and run `timeball versions drain` for the old one.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:

@@ -1,6 +1,7 @@
 # Three nodes with TLS and API keys. They need a Secret named `timeball` with the files that
 # `timeball init` writes: see docs/guides/deployment.md. Set `image` to your own registry's.
-# The workers at the end start once their Secret `timeball-worker` exists.
+# The workers at the end start once their Secret `timeball-worker` exists. Before each change of
+# their image, run `timeball deploy check tasks` and `timeball deploy apply tasks` with the new code.
 
 # Gives each pod a stable DNS name, such as timeball-0.timeball-nodes.
 apiVersion: v1

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.definitions.times import caller_level
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
@@ -190,6 +191,11 @@ class QueueCalls(BaseClient):
         self, declarations: messages.QueueDeclarations
     ) -> list[messages.DeclarationResult]:
         """Declare the limits in a program's code, as workers do for `App.queue` and `App.limit`."""
+        return await without_unknown(self._declare_queues, declarations, "versions")
+
+    async def _declare_queues(
+        self, declarations: messages.QueueDeclarations
+    ) -> list[messages.DeclarationResult]:
         body, reply = encode_request(declarations), messages.SchedulesDeclared
         call = HttpCall("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
         try:

@@ -223,6 +223,7 @@ class SyncClient:
     resume_worker = blocking(Client.resume_worker)
 
     versions = blocking(Client.versions)
+    check_declarations = blocking(Client.check_declarations)
     drain_version = blocking(Client.drain_version)
     resume_version = blocking(Client.resume_version)
     move_runs = blocking(Client.move_runs)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
@@ -55,6 +56,9 @@ class TaskCalls(BaseClient):
     @facts.changes()
     async def declare_tasks(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         """Declare a program's tasks, as workers do. Only the definitions that are new are sent."""
+        return await without_unknown(self._confirm_then_define, declarations, "versions")
+
+    async def _confirm_then_define(self, declarations: TaskDeclarations) -> list[DeclarationResult]:
         tasks = declarations.tasks
         confirmations = tuple(replace(each, definition=None) for each in tasks)
         results = await self._declare_tasks(replace(declarations, tasks=confirmations))

@@ -312,7 +312,7 @@ class TimetableCalls(JobCalls):
 
         Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
         """
-        return await older_servers.declare_without_queues(self._declare, declaration)
+        return await older_servers.without_unknown(self._declare, declaration, "queues", "versions")
 
     async def _declare(
         self, declaration: messages.ScheduleDeclaration

@@ -16,8 +16,17 @@ class VersionCalls(BaseClient):
 
     @facts.reads()
     async def versions(self) -> list[messages.VersionView]:
-        """Return the versions that have workers or unfinished pinned runs, sorted by name."""
+        """Return the versions that are in charge, or have workers or pinned runs, by name."""
         return (await self._get("/v1/versions", messages.VersionList)).versions
+
+    @facts.reads()
+    async def check_declarations(
+        self, check: messages.DeclarationsCheck
+    ) -> list[messages.DeclarationResult]:
+        """Return what declarations would do. Unlike a dry run, this needs only the role `read`."""
+        path, body = "/v1/declarations/check", encode_request(check)
+        call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
+        return (await self._call(call)).results
 
     @facts.changes()
     async def drain_version(self, version: str) -> messages.VersionState:
@@ -27,7 +36,7 @@ class VersionCalls(BaseClient):
 
     @facts.changes()
     async def resume_version(self, version: str) -> messages.VersionState:
-        """Give the workers of a draining version any job again, as a rollback needs."""
+        """Give a version's workers any job again, and restore its declarations: a rollback."""
         path = f"/v1/versions/{segment(version)}/resume"
         return await self._call(HttpCall("POST", path, messages.VersionState))
 

@@ -13,9 +13,15 @@ from timeball.client.api.client import Client
 from timeball.client.api.queues import subject_of
 from timeball.client.cli import output
 from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, PermissionDenied
-from timeball.client.messages import DeclarationResult, ScheduleDeclaration, TaskDeclarations
+from timeball.client.messages import (
+    DeclarationResult,
+    DeclarationsCheck,
+    QueueDeclarations,
+    ScheduleDeclaration,
+    TaskDeclarations,
+)
 from timeball.client.tasks.declarations import task_declarations
-from timeball.client.tasks.queues import queue_declarations
+from timeball.client.tasks.queues import declaring_versions, queue_declarations
 from timeball.client.worker.hosting.discovery import Discovered, located_errors, periodic_tasks
 
 _NOT_APPLIED = ("refused", "superseded")
@@ -32,7 +38,7 @@ class Deploy:
     queues: tuple[str, ...] = ()
     reset: tuple[str, ...] = ()
 
-    async def send(self, client: Client) -> list[DeclarationResult]:
+    async def send(self, client: Client | _Checker) -> list[DeclarationResult]:
         """Return the results for schedules, queues, limits and tasks. Raises WorkerStartError."""
         periodic = periodic_tasks(self.application.tasks, self.application.modules)
         for reason in periodic.skipped:
@@ -48,7 +54,7 @@ class Deploy:
         return schedules + limits + await self._send_tasks(client)
 
     async def _send_schedules(
-        self, client: Client, request: ScheduleDeclaration
+        self, client: Client | _Checker, request: ScheduleDeclaration
     ) -> list[DeclarationResult]:
         """`force` undoes operators' edits, so only the schedules that need it are sent with it."""
         request = replace(
@@ -67,7 +73,7 @@ class Deploy:
         results |= {each.name: each for each in await client.declare_schedules(request)}
         return list(results.values())
 
-    async def _send_limits(self, client: Client) -> list[DeclarationResult]:
+    async def _send_limits(self, client: Client | _Checker) -> list[DeclarationResult]:
         application = self.application
         request = queue_declarations(application.tasks, application.modules, only_used=False)
         others = sorted({*request.others, *self.queues} - {each.queue for each in request.queues})
@@ -77,15 +83,33 @@ class Deploy:
         results = await client.declare_queues(request) if request.apps or request.limits else []
         return [replace(each, name=subject_of(each)) for each in results]
 
-    async def _send_tasks(self, client: Client) -> list[DeclarationResult]:
+    async def _send_tasks(self, client: Client | _Checker) -> list[DeclarationResult]:
         tasks = tuple(task_declarations(self.application.tasks))
-        request = TaskDeclarations(tasks, True, self.prune, self.dry_run)
+        versions = declaring_versions(self.application.tasks, self.application.modules)
+        request = TaskDeclarations(tasks, True, self.prune, self.dry_run, versions)
         try:
             results = await client.declare_tasks(request)
         except (Conflict, MethodNotAllowed, NotFound, PermissionDenied) as error:
             output.warn(f"tasks are left to their workers to declare: {error}")
             return []
         return [replace(each, name=_TASK + each.name) for each in results]
+
+
+class _Checker:
+    """Sends declarations as checks, which need only the role `read`."""
+
+    def __init__(self, client: Client) -> None:
+        self._check = client.check_declarations
+
+    async def declare_schedules(self, request: ScheduleDeclaration) -> list[DeclarationResult]:
+        return await self._check(DeclarationsCheck(schedules=request))
+
+    async def declare_queues(self, request: QueueDeclarations) -> list[DeclarationResult]:
+        return await self._check(DeclarationsCheck(queues=request))
+
+    async def declare_tasks(self, request: TaskDeclarations) -> list[DeclarationResult]:
+        tasks = tuple(replace(each, definition=None) for each in request.tasks)
+        return await self._check(DeclarationsCheck(tasks=replace(request, tasks=tasks)))
 
 
 def not_applied(results: Sequence[DeclarationResult]) -> list[str]:
@@ -102,7 +126,7 @@ def without_routine_tasks(results: Sequence[DeclarationResult]) -> list[Declarat
 def results_table(results: Sequence[DeclarationResult]) -> str:
     """Render one row per result."""
     rows = [(r.name, r.status, r.job_id, r.description, r.detail) for r in results]
-    return output.table(("name", "status", "job", "schedule", "note"), rows)
+    return output.table(("name", "status", "job", "declaration", "note"), rows)
 
 
 def summary(results: Sequence[DeclarationResult], dry_run: bool) -> str:
@@ -116,5 +140,10 @@ def summary(results: Sequence[DeclarationResult], dry_run: bool) -> str:
 
 async def changes_of(deploy: Deploy, client: Client) -> list[DeclarationResult]:
     """Return what a deploy would change, or could not apply. This changes nothing."""
-    results = await dataclasses.replace(deploy, dry_run=True).send(client)
+    sender: Client | _Checker = _Checker(client)
+    try:
+        await client.check_declarations(DeclarationsCheck())
+    except (MethodNotAllowed, NotFound):  # an older cluster, whose dry runs need an admin's key
+        sender = client
+    results = await dataclasses.replace(deploy, dry_run=True).send(sender)
     return [each for each in results if each.status != "unchanged" or each.detail]

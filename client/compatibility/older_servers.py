@@ -14,7 +14,7 @@ the current request, and reacts to the response.
 | 0.4.0 | the list of workers | ignores the error, like any other | `worker.registration` |
 | 0.4.0 | `archive` for a backup | omits it, as for a node without one | `api.backup` |
 | 0.5.0 | `reports_timeout` in a heartbeat | omits it | `NewerField` in `worker.heartbeats` |
-| 0.5.0 | `queues` in a declaration | omits them | `declare_without_queues` |
+| 0.5.0 | `queues` in a declaration | omits them | `without_unknown` |
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
 | 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
 | 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
@@ -32,6 +32,8 @@ the current request, and reacts to the response.
 | 0.15.0 | `tags` in a worker's description | omits them | `worker.registration` |
 | 0.15.0 | `limits` in a declaration | omits them, and reports them as refused | `api.queues` |
 | 0.17.0 | `apps` and `code` in a worker's description | omits them | `worker.registration` |
+| 0.17.0 | `versions` in a declaration | omits them | `without_unknown` |
+| 0.17.0 | checks of declarations | sends dry runs | `cli.declarations` |
 | 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
@@ -61,6 +63,7 @@ from timeball.client.errors import (
 from timeball.client.messages import DeclarationResult, Failure, Hold, Report, Success, Suspension
 
 T = TypeVar("T")
+R = TypeVar("R", bound=messages.Request)
 Outcome = TypeVar("Outcome", Success, Failure, Suspension, Hold)
 _REPORT_DETAILS = {
     "output": "",
@@ -209,17 +212,16 @@ def runs_so_far(view: messages.TimetableView, counts: Mapping[str, int] | None) 
     return view.runs
 
 
-async def declare_without_queues(
-    send: Callable[[messages.ScheduleDeclaration], Awaitable[list[DeclarationResult]]],
-    declaration: messages.ScheduleDeclaration,
-) -> list[DeclarationResult]:
-    """Send a declaration, and again without `queues` if the server does not know that field."""
+async def without_unknown(send: Callable[[R], Awaitable[T]], request: R, *fields: str) -> T:
+    """Send a request, and again without each of `fields` that the server does not know."""
     try:
-        return await send(declaration)
+        return await send(request)
     except InvalidRequest as error:
-        if error.errors != [messages.FieldError("queues", "unknown field")]:
+        unknown = {one.field for one in error.errors if one.detail == "unknown field"} & {*fields}
+        if not unknown:
             raise
-    return await send(replace(declaration, queues=UNSET))
+    request = replace(request, **dict.fromkeys(unknown, UNSET))
+    return await without_unknown(send, request, *({*fields} - unknown))
 
 
 async def apply_one_by_one(

@@ -92,6 +92,8 @@ ExecutionStateName = Literal[ActiveStateName, EndedStateName]
 
 ENDED: frozenset[str] = frozenset(get_args(EndedStateName))
 """The final states. Only a replay moves an execution out of one."""
+DeclaringVersions = Annotated[tuple[str, ...], Meta(max_length=100)]
+"""`APP@VERSION` for each app with a version, in the program that sends declarations."""
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):

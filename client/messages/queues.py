@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import MAX_BATCH, Answer, Duration, QueueName, Request
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    Answer,
+    DeclaringVersions,
+    Duration,
+    QueueName,
+    Request,
+)
 from timeball.client.messages.durations import PlainDurations
 
 QueueState = Literal["active", "paused", "draining"]
@@ -98,6 +105,7 @@ class QueueDeclarations(Request, frozen=True):
     prune: bool = False
     dry_run: bool = False
     limits: Annotated[tuple[DeclaredLimit, ...], Meta(max_length=MAX_BATCH)] | UnsetType = UNSET
+    versions: DeclaringVersions | UnsetType = UNSET
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):

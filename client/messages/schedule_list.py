@@ -8,7 +8,15 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import MAX_BATCH, Answer, JobName, Problem, QueueName, Request
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    Answer,
+    DeclaringVersions,
+    JobName,
+    Problem,
+    QueueName,
+    Request,
+)
 from timeball.client.messages.job_updates import FateView, HealthStatus, JobPut, ScheduleHealth
 from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG
@@ -136,6 +144,7 @@ class ScheduleDeclaration(Request, frozen=True):
     dry_run: bool = False
     submit: bool = False
     queues: Annotated[tuple[QueueName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
+    versions: DeclaringVersions | UnsetType = UNSET
 
 
 DeclarationStatus = Literal[
@@ -158,7 +167,7 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     status: DeclarationStatus
     job_id: str = ""
     description: str = ""
-    """The job's schedule in English."""
+    """The job's schedule in English, or how the values of a limit change."""
     detail: str = ""
     job: JobCreated | None = None
     """With `submit`: the job, as a create would describe it."""

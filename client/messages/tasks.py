@@ -7,7 +7,15 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, UnsetType, field, json
 
-from timeball.client.messages.base import MAX_BATCH, Answer, Instant, Key, QueueName, Request
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    Answer,
+    DeclaringVersions,
+    Instant,
+    Key,
+    QueueName,
+    Request,
+)
 from timeball.client.messages.jobs import Idempotency, NewJob
 from timeball.client.messages.named_limits import MAX_JOB_LIMITS, LimitUse, LimitUses
 from timeball.client.messages.options import MAX_TASK_NAME, Tags, TaskName
@@ -74,6 +82,7 @@ class TaskDeclarations(Request, frozen=True):
     force: bool = False
     prune: bool = False
     dry_run: bool = False
+    versions: DeclaringVersions | UnsetType = UNSET
 
 
 class TaskView(Answer, frozen=True):

@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from timeball.client.messages.base import MAX_BATCH, MAX_DELAY_MS, Answer, Request, Token
 from timeball.client.messages.options import MAX_TAG
+from timeball.client.messages.schedule_list import DeclarationResult
 
 VERSION_TAG = "version:"
 """A worker offers this prefix followed by `APP@VERSION` as a tag."""
@@ -49,7 +50,7 @@ class Declines(Request, frozen=True):
 
 
 class VersionView(Answer, frozen=True, kw_only=True):
-    """A version of an app that has workers or unfinished pinned runs."""
+    """A version of an app that is in charge, or has workers or unfinished pinned runs."""
 
     name: str
     """`APP@VERSION`."""
@@ -67,6 +68,8 @@ class VersionView(Answer, frozen=True, kw_only=True):
     """The part of `queues` in which it has no current worker."""
     examples: list[str]
     """The ids of up to ten of the executions; stuck ones first."""
+    in_charge: bool = False
+    """Whether its schedules, limits and tasks are the ones that apply."""
 
 
 class VersionList(Answer, frozen=True):
@@ -81,6 +84,8 @@ class VersionState(Answer, frozen=True):
     name: str
     draining: bool
     warnings: list[str] = msgspec.field(default_factory=list)
+    changes: list[DeclarationResult] = msgspec.field(default_factory=list)
+    """The declarations that have changed to those of the version that is now in charge."""
 
 
 class VersionRequest(Request, frozen=True):

@@ -7,7 +7,7 @@ import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -49,6 +49,13 @@ _IDENTITY = ("queue", "schedule", "partition_key", "concurrency_key")
 """A submit that changes one of these options, or `requires`, asks for a job of its own."""
 
 
+class ScheduleSender(Protocol):
+    """The part of `Client` that dry runs need."""
+
+    async def declare_schedules(self, request: ScheduleDeclaration, /) -> list[DeclarationResult]:
+        """Return one result per job."""
+
+
 def undeclarable(options: Mapping[str, Any]) -> str:
     """Return an option that a recurring job cannot have, or "". A debounce merges only enqueues."""
     given = {name for name, value in options.items() if value is not None}
@@ -88,7 +95,7 @@ def declared_job(
 
 
 async def with_stored_fingerprints(
-    client: Client, jobs: Sequence[DeclaredJob], decoders: Mapping[str, _Decode]
+    client: ScheduleSender, jobs: Sequence[DeclaredJob], decoders: Mapping[str, _Decode]
 ) -> tuple[DeclaredJob, ...]:
     """Replace each job with the equivalent one whose fingerprint the cluster knows, if any.
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from timeball.client.api.client import Client
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
 from timeball.client.messages.schedule_list import ANY_MODULE, app_module
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
+    ScheduleSender,
     declared_job,
     form_in_use,
     name_of,
@@ -27,6 +27,7 @@ from timeball.client.tasks.declared_job import (
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.named_limits import with_call_limits
+from timeball.client.tasks.queues import declaring_versions
 from timeball.client.tasks.schedules import DeclaredSchedule
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
@@ -55,7 +56,7 @@ class PeriodicTasks:
     `modules` are those that the tasks were found in, besides the modules that define them.
     """
 
-    def __init__(self, tasks: Sequence[Task[..., Any]], modules: Iterable[str] = ()) -> None:
+    def __init__(self, tasks: Sequence[Task[..., Any]], modules: Sequence[str] = ()) -> None:
         self.skipped: list[str] = []
         """Why tasks that have a schedule are not declared."""
         entries: dict[str, _Entry] = {}
@@ -84,6 +85,7 @@ class PeriodicTasks:
             tuple(names[:MAX_BATCH]),
             tuple(sorted(others)),
             queues=tuple(sorted(queues)),
+            versions=declaring_versions(tasks, modules),
         )
 
     def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:
@@ -97,13 +99,13 @@ class PeriodicTasks:
         for each in task.declared_schedules:
             yield _Entry(task, each.name, (_declared_job(task, each),))
 
-    async def resolve(self, client: Client) -> ScheduleDeclaration:
+    async def resolve(self, client: ScheduleSender) -> ScheduleDeclaration:
         """Return the request, adapted to what earlier versions of the code have declared."""
         request = await self._resolve_names(client)
         jobs = await with_stored_fingerprints(client, request.jobs, self._decoders)
         return replace(request, jobs=jobs)
 
-    async def _resolve_names(self, client: Client) -> ScheduleDeclaration:
+    async def _resolve_names(self, client: ScheduleSender) -> ScheduleDeclaration:
         """Choose the names of the jobs and of the modules.
 
         A renamed task keeps the job of its alias, which would otherwise run beside a new one. An

@@ -100,6 +100,14 @@ def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[An
     return list(dict.fromkeys(each for each in found if issubclass(type(each), QueueMethods)))
 
 
+def declaring_versions(
+    tasks: Sequence[Task[..., Any]], modules: Iterable[str]
+) -> tuple[str, ...] | msgspec.UnsetType:
+    """Return the `versions` of a program's declarations."""
+    versions = {f"{app.name}@{app.version}" for app in _apps_of(tasks, modules) if app.version}
+    return tuple(sorted(versions)) or msgspec.UNSET
+
+
 def queue_declarations(
     tasks: Sequence[Task[..., Any]], modules: Iterable[str] = (), *, only_used: bool = True
 ) -> QueueDeclarations:
@@ -118,6 +126,7 @@ def queue_declarations(
         tuple(app.name for app in apps),
         tuple(others),
         limits=limits if limits or not only_used else msgspec.UNSET,
+        versions=declaring_versions(tasks, modules),
     )
 
 

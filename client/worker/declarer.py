@@ -22,7 +22,7 @@ from timeball.client.messages import DeclarationResult, TaskDeclarations
 from timeball.client.tasks import Task
 from timeball.client.tasks.declarations import task_declarations
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
-from timeball.client.tasks.queues import queue_declarations
+from timeball.client.tasks.queues import declaring_versions, queue_declarations
 
 log = logging.getLogger("timeball.worker")
 
@@ -135,7 +135,8 @@ class Declarer:
         for declared in task_declarations(self.tasks):
             tasks.append(declared)
             await asyncio.sleep(0)  # a schema may take milliseconds
-        request, logged = TaskDeclarations(tuple(tasks), self.force), set[str]()
+        versions = declaring_versions(self.tasks, self.modules)
+        request, logged = TaskDeclarations(tuple(tasks), self.force, versions=versions), set[str]()
         while request.tasks:
             delay_s = INTERVAL_S
             try:

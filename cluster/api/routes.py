@@ -41,6 +41,7 @@ from timeball.cluster.api.endpoints import (
     workers,
     workflows,
 )
+from timeball.cluster.api.endpoints.declarations import check as declarations_check
 from timeball.cluster.api.endpoints.declarations import queues as declared_queues
 from timeball.cluster.api.endpoints.declarations import schedules as declarations
 from timeball.cluster.api.endpoints.declarations import tasks as declared_tasks
@@ -60,6 +61,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *job_updates.endpoints,
     *tasks.endpoints,
     *declared_tasks.endpoints,
+    *declarations_check.endpoints,
     *triggers.endpoints,
     *schedules.endpoints,
     *declarations.endpoints,

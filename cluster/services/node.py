@@ -31,7 +31,7 @@ from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS
+from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, Subject
 from timeball.cluster.state.schema.operations import AnyOperation
 from timeball.cluster.wire.ids import check_queue_name
 
@@ -44,7 +44,7 @@ PARTLY_APPLIED: Final = "part of the batch may have been applied: retry the whol
 
 
 class Holds:
-    """When a worker last confirmed each declaration in effect, by job name.
+    """When a worker last confirmed each declaration in effect.
 
     Only the leader knows this. A new leader treats every declaration as just confirmed.
     """
@@ -52,7 +52,7 @@ class Holds:
     def __init__(self) -> None:
         self._term = -1
         self._since_s = 0.0
-        self._confirmed_s: dict[str, float] = {}
+        self._confirmed_s: dict[Subject, float] = {}
 
     def enter(self, term: int) -> None:
         """Call this first in each request. It forgets what an earlier term saw."""
@@ -60,13 +60,13 @@ class Holds:
             self._term, self._since_s = term, _now_s()
             self._confirmed_s.clear()
 
-    def confirm(self, name: str) -> None:
+    def confirm(self, subject: Subject) -> None:
         """Record that live code agrees with the declaration in effect."""
-        self._confirmed_s[name] = _now_s()
+        self._confirmed_s[subject] = _now_s()
 
-    def is_held(self, name: str) -> bool:
+    def is_held(self, subject: Subject) -> bool:
         """Whether code that agrees with the declaration in effect may still be running."""
-        return _now_s() - self._confirmed_s.get(name, self._since_s) < HOLD_S
+        return _now_s() - self._confirmed_s.get(subject, self._since_s) < HOLD_S
 
 
 def _now_s() -> float:
@@ -119,9 +119,10 @@ class Services:
     """Receives the failures of what is only derived from the state."""
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     declaration_holds: Holds = field(default_factory=Holds)
-    unapplied: dict[tuple[str, str, str], tuple[Finding, bool, float]] = field(default_factory=dict)
+    unapplied: dict[Subject, tuple[Finding, bool, float]] = field(default_factory=dict)
     """See `api.writes.declarations.unapplied`."""
-    """Which declarations of jobs in code live workers have confirmed."""
+    versions_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Orders the declarations of versions with drains and resumes."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
     batch_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))

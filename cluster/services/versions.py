@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import chain, islice
 
 from timeball.client.messages import VersionView
@@ -14,18 +14,21 @@ _WORKERS_SHOWN, _RUNS_SHOWN = 100, 10
 
 
 def versions_of(
-    services: Services, may_use: Callable[[str], bool], leftovers: ByVersion | None = None
+    services: Services,
+    may_use: Callable[[str], bool],
+    leftovers: ByVersion | None = None,
+    in_charge: Collection[str] = (),
 ) -> list[VersionView]:
     """Render the versions as far as they concern the allowed queues. Raises NotServing."""
     state, served = services.state, services.dispatcher.workers().by_version()
     views, leftovers = [], leftovers or {}
-    for name in sorted({*served, *leftovers, *state.durable.pinned}):
+    for name in sorted({*served, *leftovers, *state.durable.pinned, *in_charge}):
         entries = [entry for entry in served.get(name, ()) if may_use(entry.queue)]
         pinned = state.durable.pinned.get(name, {})
         counts = {queue: len(pinned[queue]) for queue in sorted(pinned) if may_use(queue)}
         left = {queue: each for queue, each in leftovers.get(name, {}).items() if may_use(queue)}
         counts |= {queue: counts.get(queue, 0) + each.count for queue, each in left.items()}
-        if not (entries or counts):
+        if not (entries or counts or name in in_charge):
             continue
         with_workers = {entry.queue for entry in entries}
         stuck_first = sorted(counts, key=with_workers.__contains__)
@@ -37,6 +40,7 @@ def versions_of(
             VersionView(
                 name=name,
                 draining=name in state.draining_versions,
+                in_charge=name in in_charge,
                 runs=sum(counts.values()),
                 unpinned=sum(each.count for each in left.values()),
                 queues=counts,

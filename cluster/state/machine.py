@@ -43,6 +43,7 @@ from timeball.cluster.state.archived import continuations
 from timeball.cluster.state.archived import dead_letters as archived_letters
 from timeball.cluster.state.features import (
     api_keys,
+    app_versions,
     audit,
     declarations,
     named_limits,
@@ -83,6 +84,7 @@ FEATURES: Final[Sequence[Feature]] = (
     audit.FEATURE,
     bulk_steps.FEATURE,
     declarations.FEATURE,
+    app_versions.FEATURE,
     named_limits.FEATURE,
     notifications.FEATURE,
     outbox.FEATURE,

@@ -287,6 +287,7 @@ class Store:
             + self.receipts.size
             + self.declarations.size
             + self.declarations.tasks.size
+            + self.declarations.versions.size
             + _DECLARED_QUEUE_BYTES * len(self.declarations.queues)
             + _SERVED_QUEUE_BYTES * (len(self.served) + len(self.draining_versions))
             + _STORE_USE_BYTES * len(self.store_uses)

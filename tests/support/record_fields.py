@@ -19,7 +19,7 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.audit import AuditNote, AuditRetention
-from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration
+from timeball.cluster.state.schema.declarations import StoreUse, TaskDeclaration, Variant
 from timeball.cluster.state.schema.definitions import Batch, Debounce, Every, Options, Timetable
 from timeball.cluster.state.schema.durable import Awaited, CheckpointKind, CheckpointWrite
 from timeball.cluster.state.schema.named_limits import Allowance, LimitUse
@@ -38,6 +38,7 @@ from timeball.cluster.state.schema.operations import (
     InstructWorker,
     LetThrough,
     RecordProfiles,
+    RecordVersion,
     ServeQueues,
     SetBudget,
     SetPaused,
@@ -192,6 +193,7 @@ def sample_states():
     busy.apply(InstructWorker("w", "quiet"))
     busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
     busy.apply(DeclareTask(TaskDeclaration("pay", "r", "shop", "1", b"\x80", ("card",)), "r", ""))
+    busy.apply(RecordVersion("shop@1", [Variant(("task", "pay", "r"), "1", b"\x80")]))
     busy.apply(ServeQueues(["r"]), UseStores([StoreUse("r", "shop", "0" * 32, "s3://values")]))
     for action, admins_only in (("takeBackup", True), ("pauseQueue", False)):  # both are dropped
         too_large = AuditNote(AuditRetention(60_000, 1), job=1, admins_only=admins_only)

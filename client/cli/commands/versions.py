@@ -34,7 +34,7 @@ def drain(cli: CliContext, version: str) -> None:
 @click.argument("version")
 @with_client
 def resume(cli: CliContext, version: str) -> None:
-    """Give the workers of a draining VERSION any job again."""
+    """Give the workers of VERSION any job again, and restore its schedules, limits and tasks."""
     _show_state(cli, cli.call(lambda client: client.resume_version(version)))
 
 
@@ -55,7 +55,12 @@ def _show_state(cli: CliContext, response: VersionState) -> None:
     for warning in response.warnings:
         output.warn(warning)
     state = "draining" if response.draining else "active"
-    cli.show(response, lambda view: output.key_values(("version", view.name), ("state", state)))
+    changes = [
+        (x.name, ": ".join(filter(None, (x.status, x.description)))) for x in response.changes
+    ]
+    cli.show(
+        response, lambda view: output.key_values(("version", view.name), ("state", state), *changes)
+    )
 
 
 @output.table_of(optional=("queues", "workers"))
@@ -67,7 +72,7 @@ def _table(view: VersionView) -> output.Row:
         state = "drained"
     return {
         "version": view.name,
-        "state": state,
+        "state": f"{state}, in charge" if view.in_charge else state,
         "runs": view.runs,
         "queues": list(view.queues),
         "workers": view.workers,

@@ -12,6 +12,8 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.reports import clip, render_report, report_all
 from timeball.cluster.api.errors.rejections import no_such_execution
 from timeball.cluster.api.writes.admin import Write
+from timeball.cluster.api.writes.declarations.handover import after_drain, after_resume
+from timeball.cluster.services.declarations import versions_in_charge
 from timeball.cluster.services.leftovers import find_leftovers
 from timeball.cluster.services.versions import versions_of
 from timeball.cluster.state.model.records import Execution
@@ -66,14 +68,16 @@ async def decline_executions(call: ApiCall) -> messages.Reports:
 
 @endpoints.get(
     "/v1/versions",
-    summary="List the versions of apps that have workers or pinned runs",
+    summary="List the versions of apps that are in charge, or have workers or pinned runs",
     permission=permissions.READ,
     kind="leader",
     replies={200: Reply(messages.VersionList, "The versions.")},
 )
 async def list_versions(call: ApiCall) -> messages.VersionList:
     leftovers = await find_leftovers(call.services)
-    return messages.VersionList(versions_of(call.services, call.may_use, leftovers))
+    return messages.VersionList(
+        versions_of(call.services, call.may_use, leftovers, versions_in_charge(call))
+    )
 
 
 @endpoints.post(
@@ -163,14 +167,20 @@ def _declare_state_change(verb: str, draining: bool, summary: str) -> None:
         call.services.require_level(feature_levels.PINNED_RUNS, "draining a version")
         write = Write(call, ChangeStatus)
         write.context = "".join(_warnings(call, name))  # so that a repeat gets the same
-        await write.propose(operations.DrainVersion(name, draining))
-        return messages.VersionState(name, draining, [write.context] if write.context else [])
+        async with call.services.versions_lock:
+            await write.propose(operations.DrainVersion(name, draining))
+            changes, warnings = await (after_drain if draining else after_resume)(call, name)
+        return messages.VersionState(
+            name, draining, [*filter(None, [write.context]), *warnings], changes
+        )
 
 
 _declare_state_change(
     "drain", True, "Give a version's workers only the jobs that no other can take"
 )
-_declare_state_change("resume", False, "Give a version's workers any job again")
+_declare_state_change(
+    "resume", False, "Give a version's workers any job again, and put it in charge"
+)
 
 
 def _warnings(call: ApiCall, version: str) -> list[str]:

@@ -79,15 +79,21 @@ def reset_stores(store: Store, _: ResetStores) -> ChangeStatus:
 
 
 def drain_version(store: Store, operation: DrainVersion) -> ChangeStatus:
-    """Mark a version as draining, or as active. Beyond the limit, the oldest mark is dropped."""
+    """Mark a version as draining, or as active and the latest of its app.
+
+    Beyond the limit, the oldest mark is dropped.
+    """
     draining, version = store.draining_versions, operation.version
     if not is_version(version):
         return ChangeStatus.INVALID
-    if operation.draining == (version in draining):
+    takes_charge = not operation.draining and store.declarations.versions.rank(version) > 0
+    if takes_charge:
+        store.declarations.versions.make_latest(version)
+    elif operation.draining == (version in draining):
         return ChangeStatus.UNCHANGED
     store.roster_changes += 1
     if not operation.draining:
-        del draining[version]
+        draining.pop(version, None)
         return ChangeStatus.CHANGED
     if len(draining) >= bounds.MAX_DRAINING_VERSIONS:
         del draining[next(iter(draining))]

@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final
 
+from timeball.cluster.state.indexes.app_versions import AppVersions
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.sizes import profile_bytes, string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
@@ -208,6 +209,7 @@ class Declarations:
         self.queues: dict[str, QueueDeclaration] = {}
         """Those of queues, by name. The store counts their bytes."""
         self.tasks = TaskDeclarations()
+        self.versions = AppVersions()
 
     def __len__(self) -> int:
         return len(self._by_name)

@@ -16,6 +16,19 @@ MAX_SUPERSEDED_LIMITS = 8
 MAX_FINGERPRINT_CHARS = 32
 MAX_MODULE_CHARS = 255
 MAX_TASK_BYTES = 64 * 1024
+MAX_APP_VERSIONS = 100
+MAX_RECORDED_VERSIONS = 10
+"""Of an app's versions, this many of the latest keep their declarations."""
+
+KINDS = ("limit", "queue", "task", "schedule")
+"""In the order in which they are applied: a job's cost must fit its limit."""
+Subject = tuple[str, str, str]
+"""What is declared: its kind, its name, and its queue ("" for a named limit)."""
+
+
+def app_of(version: str) -> str:
+    """Return the app in `APP@VERSION`."""
+    return version.partition("@")[0]
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -96,6 +109,25 @@ class TaskDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             and max(len(self.definition), sum(map(len, self.sensitive))) <= MAX_TASK_BYTES
             and len(self.superseded) <= MAX_SUPERSEDED
             and max(map(len, (self.fingerprint, *self.superseded))) <= MAX_FINGERPRINT_CHARS
+        )
+
+
+class Variant(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How some versions of an app declare a subject. Only the API reads the encoded `content`."""
+
+    subject: Subject
+    fingerprint: str
+    """`REMOVED` if they are known to lack the subject."""
+    content: bytes = b""
+    versions: tuple[str, ...] = ()
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        return (
+            self.subject[0] in KINDS
+            and max(map(len, self.subject)) <= MAX_MODULE_CHARS
+            and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
+            and bool(self.fingerprint) == bool(self.content)
         )
 
 

@@ -139,3 +139,5 @@ UNPINNED_RESTARTS: Final = 16  # what a run began with does not keep it on a ver
 AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules in an outbox
 AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops
 AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started
+
+VERSIONED_DECLARATIONS: Final = 16  # the order of an app's versions, and what each declares

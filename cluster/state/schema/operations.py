@@ -24,7 +24,12 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.audit import AuditNote
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
-from timeball.cluster.state.schema.declarations import Declaration, StoreUse, TaskDeclaration
+from timeball.cluster.state.schema.declarations import (
+    Declaration,
+    StoreUse,
+    TaskDeclaration,
+    Variant,
+)
 from timeball.cluster.state.schema.definitions import Batch, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
@@ -1213,6 +1218,22 @@ class LetThrough(Operation, frozen=True, tag=160):
     ITEMS = "executions"
 
     executions: Sequence[tuple[int, int]]
+
+
+class RecordVersion(Operation, frozen=True, tag=165):
+    """Record what a version of an app declares. Result: `ChangeStatus`.
+
+    A version that is not known yet becomes the latest. A variant that is stored already needs no
+    content. `replaced` were in effect so far. An earlier version gets those for the subjects that
+    it has not declared, so that a rollback to it undoes the change.
+    """
+
+    LEVEL = feature_levels.VERSIONED_DECLARATIONS
+
+    version: str
+    variants: Sequence[Variant] = ()
+    replaced: Sequence[Variant] = ()
+    make_latest: bool = False
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -37,6 +37,7 @@ from timeball.cluster.state.schema.declarations import (
     QueueDeclaration,
     StoreUse,
     TaskDeclaration,
+    Variant,
 )
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -422,6 +423,15 @@ class Recorder:
             job = operations.NewJob("deploys", b"\xc0", options=Options(pin="shop"))
             chosen = [CreateJobs("", [job])]
             chosen.append(operations.DrainVersion(rng.choice(versions), rng.random() < 0.6))
+            subject = ("task", rng.choice("abc"), "deploys")
+            variant = Variant(subject, rng.choice("12"), rng.choice([b"", b"\x80"]))
+            version, replaced = (
+                f"shop@{rng.randrange(14)}",
+                [Variant(subject, rng.choice(["", "1"]))],
+            )
+            chosen.append(
+                operations.RecordVersion(version, [variant], replaced, rng.random() < 0.2)
+            )
             for run in rng.sample(runs, min(3, len(runs))):
                 name, offered = (run.job.id, run.nominal_ms), (f"version:{rng.choice(versions)}",)
                 failure = operations.Failure(*name, run.token, message="é")

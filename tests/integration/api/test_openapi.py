@@ -77,7 +77,7 @@ OWN_RULES = (
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
-    *("raft", "http", "at_after", "at_before"),
+    *("raft", "http", "at_after", "at_before", "versions"),
     *("execution_id", "value", r"limits\.state"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
@@ -307,6 +307,8 @@ class Fuzzed:
             if case.path == "/v1/store/uses":
                 for user in case.body["users"]:
                     user["queue"] = "stored"
+            if "versions" in case.body:
+                case.body["versions"] = ["declaring@1"]
             if case.path == "/v1/tasks":
                 for task in case.body["tasks"]:
                     task["queue"] = "declared"

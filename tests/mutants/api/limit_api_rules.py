@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 SCOPE = "cluster/services/scope.py"
-DECLARE = "cluster/api/endpoints/declarations/queues.py::_declare_limit"
+DECLARE = "cluster/api/writes/declarations/precedence.py::Precedence.rejection"
 HIDDEN = ["test_key_learns_nothing_of_other_limits"]
 REPLAYS = ["test_key_cannot_replay_a_job_that_has_another_limit"]
 
@@ -68,16 +68,16 @@ RULES = (
         "limit-undone-by-old-worker",
         "A superseded declaration of a limit waits while the later one is confirmed.",
         DECLARE,
-        "if allowance in known.superseded:",
-        "if False:",
+        "if waits else",
+        "if False else",
         ["test_old_worker_does_not_undo_a_new_allowance_but_a_rollback_does"],
     ),
     Mutant(
         "limit-taken-by-second-app",
         "An app cannot change a limit that another app confirms.",
         DECLARE,
-        "if known.app != declared.app:",
-        "if False:",
+        "subject[0] in _CONTESTED",
+        "False",
         ["test_second_app_cannot_change_a_limit_that_the_first_holds"],
     ),
     Mutant(

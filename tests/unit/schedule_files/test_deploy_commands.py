@@ -8,6 +8,7 @@ import pytest
 
 from support.commands_on_files import timeball
 from timeball.client import App, Every
+from timeball.client.messages import Success
 
 APPLY = pytest.mark.parametrize("command", ["deploy apply", "schedule declare"])
 
@@ -56,7 +57,7 @@ def test_deploy_does_not_restart_a_finished_schedule(cluster, checkout, jobs, co
     run(f"{command} shop")
     cluster.advance(timedelta(seconds=1))
     (lease,) = cluster.client().claim(worker="w").executions
-    cluster.client().complete(lease)
+    cluster.client().complete([Success(lease.execution_id, lease.token)])
     cluster.advance(timedelta(seconds=1))
     assert not jobs()
     assert "default.report ended" in run(f"{command} shop")
@@ -70,3 +71,19 @@ def test_apply_returns_to_earlier_code_at_once(cluster, checkout, jobs, versions
         run("deploy apply shop")
         assert jobs()["default.report"].schedule.interval_ms == number * 1_000
         assert cluster.client().limit("api").max_concurrency == number
+
+
+def test_check_lists_changes_and_the_version_commands_say_what_applies(checkout):
+    checkout("1", limit=500, seconds=60)
+    run("deploy apply shop")
+    assert "No declaration would change" in run("deploy check shop")
+    checkout("2", limit=5, seconds=60, schedules=("report", "new"))
+    shown = run("deploy check shop")
+    assert "limit api changed - max_concurrency 500 -> 5" in shown
+    assert "default.new created" in shown
+    run("deploy apply shop")
+    assert "shop@2 active, in charge" in run("versions list")
+    assert "limit api changed: max_concurrency 5 -> 500" in run("versions resume shop@1")
+    run("versions drain shop@2")
+    for command in ("check", "apply"):
+        assert "shop@2 is draining" in run(f"deploy {command} shop", code=1)

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
+from timeball.client.errors import Conflict, NotFound, PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
-from timeball.cluster.api.parsing.job_changes import require_name_prefix
 from timeball.cluster.api.parsing.repeated_steps import require_unique_names
-from timeball.cluster.api.writes.declarations.code_reconciler import CodeReconciler, Step
-from timeball.cluster.api.writes.declarations.reconciler import Reconciler
+from timeball.cluster.api.writes.declarations.code_reconciler import reconcile_schedules
+from timeball.cluster.api.writes.declarations.reconciler import Reconciler, check_jobs
 from timeball.cluster.api.writes.declarations.unapplied import reports_unapplied
-from timeball.cluster.state.schema import feature_levels
 
 endpoints = Endpoints("timetables")
 
@@ -48,7 +44,7 @@ async def check_schedules(call: ApiCall) -> messages.ScheduleChecked:
 async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
     """Reconcile the jobs of a schedule file or a crontab, or a part of them."""
     body: messages.ScheduleApply = call.body()
-    _check_jobs(call, body.jobs)
+    check_jobs(call, body.jobs)
     if any(named.job.steps for named in body.jobs):
         require_unique_names(call)
     if body.prune is not None:
@@ -73,40 +69,4 @@ async def apply_schedules(call: ApiCall) -> messages.SchedulesApplied:
 async def declare_schedules(
     call: ApiCall, body: messages.ScheduleDeclaration
 ) -> messages.SchedulesDeclared:
-    """Plan every job before changing any, so that an invalid one leaves all unchanged."""
-    services = call.services
-    _check_jobs(call, body.jobs)
-    for declared in body.jobs:
-        require_name_prefix(call, declared.name, declared.job.queue)
-    if (body.force or body.prune or body.submit) and not call.may(permissions.SUBMIT):
-        raise PermissionDenied(
-            "`force`, `prune` and `submit` need an API key with the role `submit`"
-        )
-    services.require_level(feature_levels.DECLARATIONS, "declaring jobs in code")
-    await services.confirm_current()
-    services.declaration_holds.enter(services.replica.term)
-    reconciler = CodeReconciler(call, body)
-    await reconciler.find_submitted()
-    steps: list[Step] = []
-    for index, declared in enumerate(body.jobs):
-        await services.time_slice.begin()
-        steps.append(reconciler.plan(declared, f"jobs[{index}].job."))
-    for module in dict.fromkeys(body.modules):
-        await services.time_slice.begin()
-        steps += reconciler.plan_undeclared(module)
-    results = [await reconciler.apply(step) for step in steps]
-    for index, declared in enumerate(body.jobs):
-        if body.dry_run:
-            results[index] = reconciler.with_fingerprints(results[index], declared.job.queue)
-        if body.submit:
-            results[index] = reconciler.with_job(results[index], declared.job.queue)
-    return messages.SchedulesDeclared(results)
-
-
-def _check_jobs(call: ApiCall, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
-    seen: set[str] = set()
-    for index, named in enumerate(jobs):
-        call.require_access(named.job.queue)
-        if named.name in seen:
-            raise InvalidRequest.at(f"jobs[{index}].name", f"{named.name!r} is declared twice")
-        seen.add(named.name)
+    return messages.SchedulesDeclared(await reconcile_schedules(call, body))

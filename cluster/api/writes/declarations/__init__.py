@@ -1,1 +1,1 @@
-"""Recurring jobs that are declared in schedule files, crontabs or code (decision 0033)."""
+"""Reconciles what schedule files, crontabs and code declare (decision 0033)."""

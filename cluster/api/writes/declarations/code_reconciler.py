@@ -1,10 +1,4 @@
-"""The reconciler's additional rules for code, whose old and new workers overlap in a deploy.
-
-| the declaration is | result |
-|---|---|
-| the one in effect | nothing changes: a pause, an edit or a cancellation stays |
-| new | it takes effect, and the one in effect becomes superseded |
-| superseded | it takes effect once the one in effect is no longer held, or with `force` |
+"""Reconciles the schedules that code declares, by the rule of `precedence`.
 
 A job that was submitted for the same task stands in for the declared one, for as long as it exists.
 """
@@ -19,25 +13,28 @@ import msgspec
 from timeball.client import messages
 from timeball.client.definitions.canonical import job_fingerprints
 from timeball.client.definitions.schedule_rules import owner_conflict
-from timeball.client.errors import InvalidRequest, TimeballError
+from timeball.client.errors import InvalidRequest, PermissionDenied, TimeballError
 from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
 from timeball.client.messages.schedule_list import ANY_MODULE
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.encoding.payloads import decode_value
-from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
+from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.views.schedules import describe_timetable, render_fires
+from timeball.cluster.api.writes.declarations.precedence import Precedence, Wanted, precedence_for
 from timeball.cluster.api.writes.declarations.reconciler import (
     Reconciler,
+    check_jobs,
     owner_of,
     recurring_jobs,
     result_for,
 )
-from timeball.cluster.services.node import HOLD_S, Services
+from timeball.cluster.services.declarations import app_of_module
+from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -51,16 +48,50 @@ class Step(NamedTuple):
 
     result: DeclarationResult
     operation: operations.DeclareJob | None = None
+    wanted: Wanted | None = None
+    """The declaration, if it is in effect after the step."""
+
+
+async def reconcile_schedules(
+    call: ApiCall, body: messages.ScheduleDeclaration, preview: bool = False
+) -> list[DeclarationResult]:
+    """Plan every job before changing any, so that an invalid one leaves all unchanged."""
+    services = call.services
+    check_jobs(call, body.jobs)
+    for declared in body.jobs:
+        require_name_prefix(call, declared.name, declared.job.queue)
+    if (body.force or body.prune or body.submit) and not (preview or call.may(permissions.SUBMIT)):
+        raise PermissionDenied(
+            "`force`, `prune` and `submit` need an API key with the role `submit`"
+        )
+    services.require_level(feature_levels.DECLARATIONS, "declaring jobs in code")
+    async with precedence_for(call, body, preview) as rule:
+        reconciler = CodeReconciler(rule, body)
+        await reconciler.find_submitted()
+        steps: list[Step] = []
+        for index, declared in enumerate(body.jobs):
+            await services.time_slice.begin()
+            steps.append(reconciler.plan(declared, f"jobs[{index}].job."))
+        for module in dict.fromkeys(body.modules):
+            await services.time_slice.begin()
+            steps += reconciler.plan_undeclared(module)
+        results = await reconciler.apply(steps)
+    for index, declared in enumerate(body.jobs):
+        if rule.dry_run:
+            results[index] = reconciler.with_fingerprints(results[index], declared.job.queue)
+        if body.submit:
+            results[index] = reconciler.with_job(results[index], declared.job.queue)
+    return results
 
 
 class CodeReconciler:
     """Plans the steps of one request without changing the state."""
 
-    def __init__(self, call: ApiCall, body: messages.ScheduleDeclaration) -> None:
-        self._call = call
+    def __init__(self, rule: Precedence, body: messages.ScheduleDeclaration) -> None:
+        self._rule = rule
+        self._call = call = rule.call
         self._body = body
         self._state = call.services.state
-        self._holds = call.services.declaration_holds
         self._reconciler = Reconciler(call)
         self._names = {each.name for each in body.jobs}.union(body.others)
         self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
@@ -84,14 +115,20 @@ class CodeReconciler:
             return _leave(name, "unchanged" if owner_of(job) else "refused", job)
         if known is not None and known.fingerprint != declared.fingerprint:
             declared = _with_stored_fingerprint(declared, known)
-        if known is not None and not (force or self._body.submit):
-            if declared.fingerprint == known.fingerprint:
-                self._confirm(name)
-                if job is None:
-                    return _leave(name, "ended", job, "its job was cancelled or has ended")
-                return _leave(name, "unchanged", job)
-            if declared.fingerprint in known.superseded and self._holds.is_held(name):
-                return _leave(name, "superseded", job, _why_superseded(known))
+        may_put_any = self._call.scope is None and self._call.may(permissions.SUBMIT)
+        wanted = _wanted(declared, may_put=may_put_any)
+        if self._body.submit:
+            return self._plan_put(declared, known, job, prefix)
+        if known is not None and known.fingerprint == declared.fingerprint and not force:
+            if job is None:
+                return Step(
+                    result_for(name, "ended", job, "its job was cancelled or has ended"),
+                    None,
+                    wanted,
+                )
+            return Step(result_for(name, "unchanged", job), None, wanted)
+        if rejection := self._rule.rejection(wanted, name):
+            return _leave(name, rejection.status, job, rejection.detail)
         return self._plan_put(declared, known, job, prefix)
 
     def _plan_put(
@@ -124,14 +161,21 @@ class CodeReconciler:
         if known is not None and known.fingerprint == declared.fingerprint and not checked.is_write:
             status = "unchanged"
         job_id = "" if job is None else str(job.id)
-        result = DeclarationResult(name, status, job_id, description, "; ".join(checked.warnings))
+        notes = list(checked.warnings)
+        if self._rule.preview and checked.changes:
+            notes.append(f"changes {', '.join(checked.changes)}")
+        elif self._rule.preview and job is None and known is not None and known.fingerprint:
+            notes.append("its job was cancelled or has ended, and the changed code starts it again")
+        result = DeclarationResult(name, status, job_id, description, "; ".join(notes))
         declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
         operation = _operation(declaration, known, job, new)
-        return Step(result, None if status == "unchanged" else operation)
+        return Step(
+            result, None if status == "unchanged" else operation, _wanted(declared, may_put=True)
+        )
 
     def _obstacle(self, job: Job | None) -> str:
         """Return why the caller may not put the job, or ""."""
-        if not self._call.may(permissions.SUBMIT):
+        if not self._rule.may(permissions.SUBMIT):
             return "this API key needs the role `submit` to create or change a job"
         if job is not None and not self._call.has_limits_of(job.options):
             return f"its job {FOREIGN_LIMIT}"
@@ -202,16 +246,27 @@ class CodeReconciler:
                 if job is not None and self._may_be_left_behind(known, job, own):
                     steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
             elif known.fingerprint == REMOVED:
-                self._confirm(known.name)
+                self._rule.confirm(_removal_of(known))
             elif job is not None:
                 if self._body.prune:
-                    removal = Declaration(known.name, known.queue, module, REMOVED)
-                    result = result_for(known.name, "removed", job)
-                    steps.append(Step(result, _operation(removal, known, job, None)))
+                    steps += self.plan_removal(known.name)
                 else:
                     detail = f"{module} no longer declares it, but its job still runs"
                     steps.append(_leave(known.name, "undeclared", job, detail))
         return steps
+
+    def plan_removal(self, name: str) -> list[Step]:
+        """Plan to cancel a declared job. One that has ended keeps its declaration, and stays so."""
+        known = self._state.declarations.get(name)
+        job = self._reconciler.owned_job(name, messages.CODE_OWNER)
+        if known is None or job is None:
+            return []
+        if rejection := self._rule.rejection(_removal_of(known), name):
+            return [_leave(name, rejection.status, job, rejection.detail)]
+        operation = _operation(
+            Declaration(name, known.queue, known.module, REMOVED), known, job, None
+        )
+        return [Step(result_for(name, "removed", job), operation, _removal_of(known))]
 
     def _list_app(self, prefix: str) -> list[Step]:
         """Name one declaration of each module of an app. The caller knows which modules exist."""
@@ -234,17 +289,24 @@ class CodeReconciler:
 
     def _may_be_left_behind(self, known: Declaration, job: Job, own: set[str]) -> bool:
         """Whether to mention a job in a queue that the program does not use, but may have used."""
-        if self._holds.is_held(known.name):
+        if self._rule.is_held(_removal_of(known).subject):
             return self._body.prune and not own
         moved = (f"{queue}.{job.options.task}" in self._names for queue in own)
         return self._body.prune or any(moved)
 
-    async def apply(self, step: Step) -> DeclarationResult:
-        """Propose a step's operation, and return what happened."""
-        result, operation = step
-        if operation is None or self._body.dry_run:
+    async def apply(self, steps: list[Step]) -> list[DeclarationResult]:
+        """Propose the steps' operations, and return what happened."""
+        for step in steps:
+            if step.wanted is not None:
+                await self._call.services.time_slice.begin()
+                self._rule.confirm(step.wanted)
+        await self._rule.save()
+        return [await self._propose(step) for step in steps]
+
+    async def _propose(self, step: Step) -> DeclarationResult:
+        result, operation, _ = step
+        if operation is None or self._rule.dry_run:
             return result
-        self._holds.confirm(result.name)  # first, so that no other request finds it abandoned
         changed: Changed = await self._call.propose(operation)
         if changed.status not in CHANGE_STATUSES:
             detail = self._refusal(changed, operation.declaration.queue)
@@ -258,20 +320,38 @@ class CodeReconciler:
             return f"the cluster has reached its limit of {MAX_DECLARATIONS:,} declared jobs"
         return self._reconciler.refusal(changed, queue).detail
 
-    def _confirm(self, name: str) -> None:
-        if not self._body.dry_run:
-            self._holds.confirm(name)
+
+def _wanted(declared: DeclaredJob, *, may_put: bool) -> Wanted:
+    """A key that may only confirm a fingerprint must not record another job under it."""
+
+    def content() -> DeclaredJob | None:
+        is_genuine = may_put or declared.fingerprint in _fingerprints(declared)
+        return _decoded(declared) if is_genuine else None
+
+    subject = ("schedule", declared.name, declared.job.queue)
+    return Wanted(subject, app_of_module(declared.module), declared.fingerprint, content)
+
+
+def _removal_of(known: Declaration) -> Wanted:
+    return Wanted(("schedule", known.name, known.queue), app_of_module(known.module))
+
+
+def _decoded(declared: DeclaredJob) -> DeclaredJob:
+    payload = decode_value(declared.job.payload, "payload")
+    job = msgspec.structs.replace(declared.job, payload=payload, steps=None)
+    return msgspec.structs.replace(declared, job=job)
+
+
+def _fingerprints(declared: DeclaredJob) -> list[str]:
+    try:
+        return job_fingerprints(declared.module, _decoded(declared).job)
+    except (TimeballError, OverflowError, RecursionError):
+        return []  # planning the put reports what is invalid
 
 
 def _with_stored_fingerprint(declared: DeclaredJob, known: Declaration) -> DeclaredJob:
     """Recognise the same code in a worker whose release computes another fingerprint."""
-    try:
-        payload = decode_value(declared.job.payload, "payload")
-        job = msgspec.structs.replace(declared.job, payload=payload, steps=None)
-        equivalent = job_fingerprints(declared.module, job)
-    except (TimeballError, OverflowError, RecursionError):
-        return declared  # planning the put reports what is invalid
-    if declared.fingerprint in equivalent:
+    if declared.fingerprint in (equivalent := _fingerprints(declared)):
         for stored in (known.fingerprint, *known.superseded):
             if stored in equivalent:
                 return msgspec.structs.replace(declared, fingerprint=stored)
@@ -293,14 +373,6 @@ def _why_not_pruned(known: Declaration) -> str:
     return (
         f"no task of this program uses queue {known.queue!r}, so the job may belong to another "
         f"program with a module {known.module}; if it does not, prune with `--queue {known.queue}`"
-    )
-
-
-def _why_superseded(known: Declaration) -> str:
-    what = "removed its job" if known.fingerprint == REMOVED else "changed it"
-    return (
-        f"a later deploy has {what}; this version takes effect again {HOLD_S // 60} minutes after "
-        "the last worker of that deploy has stopped"
     )
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.definitions import schedule_rules
-from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballError
+from timeball.client.errors import InvalidRequest, PreconditionFailed, QueueDraining, TimeballError
 from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.errors.rejections import (
@@ -213,6 +213,16 @@ class Reconciler:
         if not counts.can_add_requirements(requires, state.level):
             raise too_many_requirements("")
         counts.count_options(Options(requires=requires), 1)
+
+
+def check_jobs(call: ApiCall, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
+    """Raise unless the caller may use the jobs' queues, and their names are unique."""
+    seen: set[str] = set()
+    for index, named in enumerate(jobs):
+        call.require_access(named.job.queue)
+        if named.name in seen:
+            raise InvalidRequest.at(f"jobs[{index}].name", f"{named.name!r} is declared twice")
+        seen.add(named.name)
 
 
 def owner_of(job: Job | None) -> str:

@@ -14,10 +14,12 @@ from typing import Any, Final
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from timeball.client.messages import Finding, SchedulesDeclared, Severity, clip
 from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.services.declarations import may_use_subject
 from timeball.cluster.services.node import HOLD_S
+from timeball.cluster.state.schema.declarations import Subject
 
-Subjects = dict[str, tuple[str, str, str]]
-"""By the name of its result: the kind of each declaration, its name and its queue."""
+Subjects = dict[str, Subject]
+"""By the name of each one's result."""
 _Handler = Callable[[ApiCall], Awaitable[SchedulesDeclared]]
 _WithBody = Callable[[ApiCall, Any], Awaitable[SchedulesDeclared]]
 
@@ -54,15 +56,15 @@ def reports_unapplied(subjects_of: Callable[[Any], Subjects]) -> Callable[[_With
     return decorate
 
 
-def _note(call: ApiCall, subject: tuple[str, str, str], status: str, detail: str) -> None:
-    (kind, name, queue), known = subject, call.services.unapplied
+def _note(call: ApiCall, subject: Subject, status: str, detail: str) -> None:
+    (kind, name, _), known = subject, call.services.unapplied
     if status in _SEVERITIES:
         title = f"The declaration of {kind} {name} is not in effect"
         detail = clip(f"{detail[:1].upper()}{detail[1:]}.", 500)
         id_ = name if kind in ("queue", "limit") else None
         finding = Finding(_SEVERITIES[status], title, detail, _PAGES[kind], id_)
         # A key cannot put findings before the keys of a queue that it may not use.
-        is_own = call.may_use_limit(name) if kind == "limit" else call.may_use(queue)
+        is_own = may_use_subject(call, subject)
         known.pop(subject, None)
         known[subject] = (finding, is_own, asyncio.get_running_loop().time() + HOLD_S)
         if len(known) > MAX_UNAPPLIED:

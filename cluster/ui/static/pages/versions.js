@@ -20,7 +20,10 @@ export function Versions() {
   return html`<${Card} title="Versions">
     ${table("Versions", data.versions, (version) => version.name, [
       { title: "Version", cell: (version) => version.name },
-      { title: "State", cell: state },
+      {
+        title: "State",
+        cell: (version) => [state(version), version.in_charge && badge("in charge")],
+      },
       { title: "Runs", kind: "number roomy", cell: (version) => count(version.runs) },
       { title: "Such as", kind: "optional", cell: example },
       { title: "Workers", kind: "fill below", cell: (version) => tags(version.workers) ?? "None" },
@@ -45,8 +48,17 @@ function example({ examples: [id] }) {
 function controls({ name, draining, runs, unpinned = 0 }) {
   const subject = `version ${name}`;
   async function toggle() {
-    await send("POST", path`v1/versions/${name}/${draining ? "resume" : "drain"}`);
-    return `Version ${name} gets ${draining ? "any job" : "only its pinned runs"}.`;
+    /** @type {Api.VersionState} */
+    const { changes = [], warnings = [] } = await send(
+      "POST",
+      path`v1/versions/${name}/${draining ? "resume" : "drain"}`,
+    );
+    const declared = changes.length ? [`Changed declarations: ${count(changes.length)}.`] : [];
+    return [
+      `Version ${name} gets ${draining ? "any job" : "only its pinned runs"}.`,
+      ...declared,
+      ...warnings,
+    ].join(" ");
   }
   return [
     canOnCluster("admin") && actionButton(draining ? "Resume" : "Drain", subject, toggle),

@@ -227,7 +227,7 @@ async def test_worker_without_a_version_pins_nothing_and_says_so(fleet, caplog):
     await fleet.workers["1"].stop()
     await fleet.start(None)
     await fleet.order("sleep")
-    assert await fleet.held() == {}
+    assert await fleet.held() == {"shop@1": (0, [])}
     assert "its app has no version" in caplog.text
 
 

@@ -158,7 +158,7 @@ async def test_pruned_schedule_stays_removed_until_the_new_workers_are_gone(clus
     await start(cluster, release(HOURLY))
     await cluster.advance(minutes=5)
     assert [view.name for view in await schedules(cluster)] == ["crm.report"]
-    assert "a later deploy has removed its job" in caplog.text
+    assert "a later deploy has removed it" in caplog.text
     await new.stop()
     await cluster.advance(minutes=3)
     assert [view.name for view in await schedules(cluster)] == ["crm.report", NAME]

@@ -38,7 +38,7 @@ GRANTED = {
     "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues|useStore"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
-    "|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
+    "|checkDeclarations|listTasks|listAudit|listVersions|listLimits|getLimit|listLimitKeys"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|QueueSlots|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -194,7 +194,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
 
 NOT_AUDITED = (
     "heartbeatExecutions?|(describe|remove)Worker"  # they only say whether a worker is alive
-    "|preview(Task|Schedule|Bulk)|checkSchedules|findUnusedValues"  # they change nothing
+    "|preview(Task|Schedule|Bulk)|check(Schedules|Declarations)|findUnusedValues"  # they only read
 )
 """Every other endpoint but a GET must be audited."""
 ONLY_FOR_PEOPLE = (

@@ -1,0 +1,115 @@
+"""Applies a version's recorded declarations when a resume or a drain puts it in charge.
+
+The version may have no worker. Each step compares with the state, so repeating the request
+completes a handover that a failover has interrupted. The caller holds `Services.versions_lock`.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.messages import DeclarationResult
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.writes.declarations.code_reconciler import CodeReconciler
+from timeball.cluster.api.writes.declarations.limits import declare_limit, declare_queue
+from timeball.cluster.api.writes.declarations.precedence import Precedence
+from timeball.cluster.api.writes.declarations.tasks import apply_task_steps, plan_task_change
+from timeball.cluster.services.declarations import in_effect
+from timeball.cluster.state.schema.declarations import KINDS, TaskDeclaration, Variant, app_of
+from timeball.cluster.state.schema.named_limits import Allowance
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings
+
+_Outcome = tuple[list[DeclarationResult], list[str]]
+"""The changes, and warnings."""
+
+
+async def after_resume(call: ApiCall, version: str) -> _Outcome:
+    """Restore all that a version declares, and remove what only other versions have added."""
+    known = call.services.state.declarations.versions
+    variants = known.of_version(version)
+    if app_of(version) in known.order and not variants:
+        return [], [
+            f"there is no record of what {version} declares: "
+            "run `timeball deploy apply MODULE --prune` with its code"
+        ]
+    # A late repeat of the request must not undo what has happened since.
+    if known.rank(version) or version in call.services.state.draining_versions:
+        return [], []
+    return await _restore(call, version, variants)
+
+
+async def after_drain(call: ApiCall, version: str) -> _Outcome:
+    """Replace what is in effect of a version's declarations with those of its successor."""
+    state, app = call.services.state, app_of(version)
+    known = state.declarations.versions
+    if known.rank(version) < 0 or version not in state.draining_versions:
+        return [], []
+    if (successor := _successor(call, version)) is None:
+        return [], [
+            f"no version of {app} is in charge, so its declarations stay: resume or deploy one"
+        ]
+    is_rollback = known.rank(successor) > known.rank(version)
+    variants = []
+    for variant in known.of_version(successor):
+        current = in_effect(state, variant.subject).fingerprint
+        if version in known.declaring(app, variant.subject, current) or (
+            is_rollback and not current
+        ):
+            variants.append(variant)
+    return await _restore(call, successor, variants)
+
+
+def _successor(call: ApiCall, drained: str) -> str | None:
+    """Return the latest active version, but not an old one that stopped without a drain."""
+    state, served = call.services.state, call.services.dispatcher.workers().by_version()
+    known = state.declarations.versions
+    for version in known.order[app_of(drained)]:
+        is_recent = known.rank(version) <= known.rank(drained) + 1
+        if version not in state.draining_versions and (is_recent or version in served):
+            return version
+    return None
+
+
+async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Outcome:
+    rule, app, results = Precedence(call, [version], force=True), app_of(version), []
+    for variant in sorted(variants, key=lambda one: KINDS.index(one.subject[0])):
+        await call.services.time_slice.begin()
+        (kind, name, _), current = variant.subject, in_effect(call.services.state, variant.subject)
+        if current.fingerprint == variant.fingerprint or (
+            current.fingerprint and current.app != app
+        ):
+            continue
+        try:
+            result = await _apply(rule, app, variant)
+        except (InvalidRequest, NotFound, msgspec.DecodeError) as error:
+            result = DeclarationResult(name, "refused", detail=str(error))
+        if result is not None:
+            results.append(msgspec.structs.replace(result, name=f"{kind} {name}"))
+    refused = (one for one in results if one.status == "refused")
+    return results, [f"{one.name} is not as {version} declares it: {one.detail}" for one in refused]
+
+
+async def _apply(rule: Precedence, app: str, variant: Variant) -> DeclarationResult | None:
+    (kind, name, queue), content, decode = variant.subject, variant.content, msgspec.msgpack.decode
+    if kind == "limit":  # none is removed, because jobs may still name it
+        return (
+            await declare_limit(rule, name, app, decode(content, type=Allowance))
+            if content
+            else None
+        )
+    if kind == "queue":
+        limits = decode(content, type=QueueSettings) if content else DEFAULT_QUEUE_SETTINGS
+        return await declare_queue(rule, name, app, limits)
+    if kind == "task":
+        new = (
+            decode(content, type=TaskDeclaration) if content else TaskDeclaration(name, queue, app)
+        )
+        known = rule.call.services.state.declarations.tasks.named(name).get(queue)
+        return (await apply_task_steps(rule, [plan_task_change(known, new)]))[0]
+    jobs = (decode(content, type=messages.DeclaredJob),) if content else ()
+    reconciler = CodeReconciler(rule, messages.ScheduleDeclaration(jobs))
+    await reconciler.find_submitted()
+    steps = [reconciler.plan(jobs[0], "")] if jobs else reconciler.plan_removal(name)
+    return next(iter(await reconciler.apply(steps)), None)

@@ -1,0 +1,89 @@
+"""Records what each version of an app declares, so that a rollback needs none of its workers."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.durable.overdraft import fits_control
+from timeball.cluster.state.apply.durable.pins import is_version
+from timeball.cluster.state.hooks import Feature, Section
+from timeball.cluster.state.indexes.app_versions import VERSION_BYTES, variant_size
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.declarations import MAX_RECORDED_VERSIONS, Variant, app_of
+from timeball.cluster.state.schema.operations import RecordVersion
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.store import Store
+
+_PART = 8
+"""The records may take the memory budget divided by this."""
+
+
+def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
+    """Skip a variant that has no content and is not stored, as making room may bring about."""
+    known, version, app = store.declarations.versions, operation.version, app_of(operation.version)
+    rank = -1 if operation.make_latest else known.rank(version)
+    if not is_version(version) or rank >= MAX_RECORDED_VERSIONS:
+        return ChangeStatus.INVALID
+
+    def is_stored(variant: Variant) -> bool:
+        return bool(known.declaring(app, variant.subject, variant.fingerprint))
+
+    def assign(variant: Variant, versions: tuple[str, ...]) -> None:
+        if versions and (variant.is_valid() or is_stored(variant)):
+            known.assign(replace(variant, versions=versions))
+
+    new = [one for one in (*operation.variants, *operation.replaced) if not is_stored(one)]
+    growth = sum(map(variant_size, new)) + VERSION_BYTES * (known.rank(version) < 0)
+    if growth and not _make_room(store, app, growth, rank):
+        return ChangeStatus.NO_MEMORY
+    if rank < 0:
+        known.make_latest(version)
+    for variant in operation.variants:
+        assign(variant, (version,))
+    earlier = [
+        x
+        for x in known.order[app][known.rank(version) + 1 : MAX_RECORDED_VERSIONS]
+        if known.is_recorded(x)
+    ]
+    for variant in operation.replaced:
+        recorded = {name for one in known.variants(app, variant.subject) for name in one.versions}
+        assign(variant, tuple(x for x in earlier if x not in recorded))
+    return ChangeStatus.CHANGED
+
+
+def _make_room(store: Store, app: str, size: int, rank: int) -> bool:
+    """Forget the app's oldest versions if necessary, but never the one directly before `rank`."""
+    known, max_size = store.declarations.versions, store.memory.limit // _PART - size
+    if max_size < 0 or not fits_control(store, size):
+        return False
+    for version in reversed(known.order.get(app, ())[rank + 2 : MAX_RECORDED_VERSIONS]):
+        if known.size > max_size:
+            known.forget(version)
+    return known.size <= max_size
+
+
+def _records(store: Store) -> list[str | Variant]:
+    known = store.declarations.versions
+    records: list[str | Variant] = []
+    for app, order in known.order.items():
+        records += [*reversed(order), *known.of_app(app)]
+    return records
+
+
+def _load(store: Store, record: str | Variant) -> str | None:
+    known = store.declarations.versions
+    if isinstance(record, str):
+        if not is_version(record) or known.rank(record) >= 0:
+            return f"the version {record!r} is invalid or appears twice"
+        known.make_latest(record)
+    elif not record.is_valid() or min(map(known.rank, record.versions), default=-1) < 0:
+        return f"a version's declaration of {record.subject[1]!r} is invalid"
+    else:
+        known.assign(record)
+    return None
+
+
+FEATURE: Feature = Feature(
+    rules={RecordVersion: record_version},
+    sections=(Section(48, feature_levels.VERSIONED_DECLARATIONS, str | Variant, _records, _load),),
+)
