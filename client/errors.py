@@ -38,6 +38,7 @@ import msgspec
 from timeball.client.messages import FieldError, Problem, WriteOutcome
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
+INBOX_FULL = "inbox_full"
 
 
 class TimeballError(Exception):
@@ -51,6 +52,7 @@ class TimeballError(Exception):
         leader: The leader's URL, if the node named it.
         job_id: The conflicting job, if any.
         replaced_by: The execution that replaces the requested one, if its job was rescheduled.
+        reason: "inbox_full" for a `Conflict` that ends when the recipient reads; else empty.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
     """
 
@@ -68,6 +70,7 @@ class TimeballError(Exception):
         leader: str = "",
         status: int | None = None,
         job_id: str = "",
+        reason: str = "",
     ) -> None:
         super().__init__(detail or self.title)
         self.detail = detail
@@ -76,6 +79,7 @@ class TimeballError(Exception):
         self.leader = leader
         self.job_id = job_id
         self.replaced_by = ""
+        self.reason = reason
         self.http_status = status if status is not None else self.status
 
     @classmethod
@@ -96,6 +100,7 @@ class TimeballError(Exception):
             leader=self.leader,
             job_id=self.job_id,
             replaced_by=self.replaced_by,
+            reason=self.reason,
         )
 
 
@@ -356,7 +361,7 @@ def from_problem(problem: Problem) -> TimeballError:
         job_id=problem.job_id,
         status=problem.status,
     )
-    error.replaced_by = problem.replaced_by
+    error.replaced_by, error.reason = problem.replaced_by, problem.reason
     if isinstance(error, EventsGone):
         error.oldest_index = problem.oldest_index
     return error

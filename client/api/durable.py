@@ -87,14 +87,19 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         message_id: str | None = None,
         value_type: Any = None,
         wait_for_room: bool = True,
+        asker: tuple[str, int] | None = None,
     ) -> messages.MessageSent:
         """Like `send_message`, for a message whose reply `wait_for_reply` is to read.
 
-        If `wait_for_room` is False, a full queue or cluster raises `Overloaded` at once.
+        If `wait_for_room` is False, a full queue or cluster raises `Overloaded` at once. `asker` is
+        the execution id and token of a durable task, for which the cluster keeps the reply.
         """
         message = self._new_message(name, value, value_type, message_id)
         message = replace(message, idempotency_key=idempotency_key, queue=queue)
-        return await self._send_to(execution_id, message, "/v1/requests", "requests", wait_for_room)
+        prefer = "" if asker is None else f"asker={asker[0]}.{asker[1]}"
+        return await self._send_to(
+            execution_id, message, "/v1/requests", "requests", wait_for_room, prefer
+        )
 
     @facts.reads(waits=True, of_handle=True)
     async def wait_for_reply(
@@ -188,6 +193,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         path: str,
         feature: str,
         wait_for_room: bool = True,
+        prefer: str = "",
     ) -> messages.MessageSent:
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__
@@ -200,7 +206,9 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             call = HttpCall("POST", path, messages.MessageSent, body, request_id, repeat=safe)
             try:
                 with needing_durable_tasks(feature):
-                    return await self._call(call._replace(waits_for_room=wait_for_room))
+                    return await self._call(
+                        call._replace(waits_for_room=wait_for_room, prefer=prefer)
+                    )
             except NotFound as error:
                 if not error.replaced_by or execution_id is None:
                     raise

@@ -35,6 +35,8 @@ from timeball.client.workflows.steps import Steps
 log = logging.getLogger("timeball.worker")
 
 MASKER_NOTE = "masker"
+OVERDUE_NOTE = "overdue"
+"""Set once the job has missed its deadline. Its value is whether it may clean up."""
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
@@ -496,8 +498,10 @@ class ExecutionContext(DurableMethods):
             self.error, self.may_finish = why, False
             self._interrupt(self.lost)
 
-    def cancel(self, may_finish: bool = False) -> None:
+    def cancel(self, may_finish: bool = False, overdue: bool = False) -> None:
         """Mark the job as cancelled (the worker does this)."""
+        if overdue:
+            self.notes.setdefault(OVERDUE_NOTE, may_finish)
         self.may_finish = may_finish
         self._interrupt(self.cancelled)
 

@@ -87,6 +87,7 @@ class Interrupt(NamedTuple):
     lost: str
     cancelled: bool
     may_finish: bool = False
+    overdue: bool = False
 
 
 class Update(NamedTuple):
@@ -286,7 +287,7 @@ class _Child:
             self._send(Update(context.token, _set_stack, (stack_of(context),)))
             context.lose(message.lost)
         elif message.cancelled:
-            context.cancel(message.may_finish)
+            context.cancel(message.may_finish, message.overdue)
         else:
             context.stop()
 

@@ -38,7 +38,7 @@ import msgspec
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.batches import for_process
-from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
+from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionContext, WorkerAccess, post
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.outcomes import Failed, RemoteError
@@ -285,9 +285,10 @@ class _Process:
 
     def _interrupt(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
         lost = str(context.error) if context.error is not None else ""
+        overdue = OVERDUE_NOTE in context.notes
         with self._lock, contextlib.suppress(OSError):
             self._pipe.send(
-                Interrupt(context.token, lost, bool(context.cancelled), context.may_finish)
+                Interrupt(context.token, lost, bool(context.cancelled), context.may_finish, overdue)
             )
             if lost and not self._killed:  # the next attempt may begin before the grace is over
                 process_tree.terminate_descendants(self._pid)

@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, check_result, is_final
@@ -154,8 +154,21 @@ def claim_failure(context: ExecutionContext, final: bool) -> HookKind | None:
 
 
 def has_called_failure_hooks(context: ExecutionContext) -> bool:
-    """Return whether this attempt's hooks have been told that it has failed."""
+    """Return whether this attempt's hooks have been told that it has failed.
+
+    A missed deadline is a failure of the job, and not of the attempt.
+    """
+    if OVERDUE_NOTE in context.notes:
+        return False
     return "on_failure" in context.notes or "on_retry" in context.notes
+
+
+def deadline_error(context: ExecutionContext, is_durable: bool) -> ExecutionCancelled | None:
+    """For a run that has not succeeded, return an error if its job now ends for its deadline."""
+    may_clean_up = context.notes.get(OVERDUE_NOTE)
+    if may_clean_up is None or (may_clean_up and is_durable):  # then the clean-up ends the job
+        return None
+    return ExecutionCancelled("the job did not finish by its deadline")
 
 
 @contextmanager
@@ -191,7 +204,14 @@ def closing_hooks(
 ) -> Iterator[tuple[HookKind, Hook]]:
     """Yield the hooks to call after the function. Without `may_fail`, the attempt goes on."""
     context = run.context
-    if context.error is not None:
+    if _ends_overdue_cleanup(run):
+        context.notes[OVERDUE_NOTE] = False
+    has_stopped = may_fail and (run.error is not None or context.suspending)
+    if has_stopped and (overdue := deadline_error(context, context.durable is not None)):
+        run.result, run.error = None, overdue
+        if claim_failure(context, final=True):
+            yield from (("on_failure", hook) for hook in hooks.of_run.get("on_failure", ()))
+    elif context.error is not None:
         run.result, run.error = None, context.error
     elif context.suspending or isinstance(run.error, Suspended):
         run.result = run.error = None
@@ -201,6 +221,13 @@ def closing_hooks(
             yield from ((kind, hook) for hook in hooks.of_run.get(kind, ()))
     claim(context, "after_run")  # from the worker only: middleware may run the task again
     yield from (("after_run", hook) for hook in hooks.of_run.get("after_run", ()))
+
+
+def _ends_overdue_cleanup(run: TaskRun) -> bool:
+    context, table = run.context, run.context.delivery.durable
+    if table is None or not table.overdue or context.is_interrupted or context.suspending:
+        return False
+    return isinstance(run.error, ExecutionCancelled | asyncio.CancelledError)
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
@@ -250,6 +277,9 @@ class HookMethods:
         return hook
 
     def on_failure(self, hook: RunHook, /) -> RunHook:
-        """Call `hook` with a `TaskRun` when the last attempt has failed. An error is logged."""
+        """Call `hook` with a `TaskRun` when the last attempt has failed. An error is logged.
+
+        It is also called when the job's `deadline` stops the task, with `ExecutionCancelled`.
+        """
         self._hooks.add("on_failure", hook)
         return hook

@@ -136,6 +136,8 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     """Events after this log index are still retained."""
     replaced_by: str = ""
     """The id of the execution that runs in place of one that was withdrawn."""
+    reason: str = ""
+    """Tells apart some errors of one `type`, such as "inbox_full"."""
 
 
 def clip(text: str, max_length: int) -> str:

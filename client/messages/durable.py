@@ -196,6 +196,8 @@ class Durable(Answer, frozen=True):
     """Its version as `APP@VERSION`. A child whose `pin` names that app has it too."""
     cleanup_ms: int = 0
     """With `cancelled`: the time that is left for the replay and the clean-up."""
+    overdue: bool = False
+    """With `cancelled`: the job has missed its deadline."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):
@@ -226,6 +228,8 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     """For a `watch`: the lease has no place in the concurrency limits, so its task must wait."""
     paused: bool = False
     """The execution is paused, so suspend instead of creating a checkpoint of any kind."""
+    overdue: bool = False
+    """With `cancel_requested`: the job has missed its deadline."""
 
 
 class CheckpointResults(Answer, frozen=True):

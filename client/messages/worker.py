@@ -307,7 +307,8 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     responds to a `buffered` heartbeat: another worker is waiting for this execution, so release it.
     `reports_timeout` confirms that field of the heartbeat. `cleans_up` comes with `extended` if the
     job is cancelled and a clean-up will follow: store the running checkpoints, and then suspend.
-    `paused` means that a durable task should suspend before its next checkpoint.
+    `paused` means that a durable task should suspend before its next checkpoint. `overdue` means
+    that the job is cancelled because of its deadline.
     """
 
     execution_id: str
@@ -318,6 +319,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     reports_timeout: bool = False
     cleans_up: bool = False
     paused: bool = False
+    overdue: bool = False
 
 
 class HeartbeatAnswers(Answer, frozen=True):

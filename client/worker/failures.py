@@ -32,6 +32,7 @@ from timeball.client.handlers.run_hooks import (
     TaskRun,
     claim,
     claim_failure,
+    deadline_error,
     logging_errors,
 )
 from timeball.client.handlers.timeouts import AttemptTimedOut
@@ -83,7 +84,7 @@ class FailureNotifier:
             self._start(self._call(work))
 
     def notify_interrupted(self, lease: Lease) -> None:
-        """Start `after_run` for an attempt that is no failure, if its process was killed first."""
+        """Start the hooks that an interrupted attempt has missed, as in a killed process."""
         error = lease.context.error or ExecutionCancelled("the handler's process was ended")
         if lease.started and (work := self._hook_calls(lease, None, error, in_worker_loop=True)):
             self._start(self._call(work))
@@ -156,7 +157,12 @@ class FailureNotifier:
     ) -> Callable[[], None] | None:
         if (hooks := self._hooks_of(lease)) is None:
             return None
-        context, task, kinds = lease.context, hooks.task, [failure]
+        context, task = lease.context, hooks.task
+        # The worker does not see the checkpoints of a process.
+        is_durable = context.durable is not None or task.handling.run_in == "process"
+        if failure is None and (overdue := deadline_error(context, is_durable)):
+            failure, error = claim_failure(context, final=True), overdue
+        kinds = [failure]
         if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):
             kinds.append("after_run")
         due = [kind for kind in kinds if kind is not None and kind in hooks.of_run]

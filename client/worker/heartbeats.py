@@ -104,7 +104,7 @@ class LeaseKeeper:
         lease = self.leases.get(token)
         return lease is not None and (not lease.context.is_interrupted or lease.context.may_finish)
 
-    def cancel_token(self, token: int, cleans_up: bool) -> None:
+    def cancel_token(self, token: int, cleans_up: bool, overdue: bool) -> None:
         """Interrupt the handler of a cancelled job.
 
         With `cleans_up`, it may store the checkpoints whose functions cannot be stopped. That ends
@@ -114,10 +114,10 @@ class LeaseKeeper:
             return
         context = lease.context
         if not cleans_up and (context.may_finish or not context.cancelled):
-            context.cancel()
+            context.cancel(overdue=overdue)
             self._interrupt(lease)
         elif cleans_up and not context.is_interrupted:
-            context.cancel(may_finish=True)
+            context.cancel(may_finish=True, overdue=overdue)
             if lease.cancellable and context.durable is not None:
                 context.durable.suspend(Suspension(context.execution_id, token, delay_ms=0))
             post(self._loop, self._interrupted, lease)
@@ -292,7 +292,7 @@ class LeaseKeeper:
         elif lease.paused_ms is not None and sent_ms > lease.paused_ms:  # or it may be outdated
             lease.paused_ms = None
         if response.verdict == "cancel_requested" or response.cleans_up:
-            self.cancel_token(lease.delivery.token, response.cleans_up)
+            self.cancel_token(lease.delivery.token, response.cleans_up, response.overdue)
         elif response.wanted:
             post(self._loop, self._wanted, lease)
 

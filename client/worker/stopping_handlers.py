@@ -21,7 +21,7 @@ from timeball.client.api.client import Client
 from timeball.client.compatibility.older_servers import ReportFallback
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
-from timeball.client.handlers.run_hooks import OBSERVED
+from timeball.client.handlers.run_hooks import OBSERVED, deadline_error
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
 from timeball.client.transport.failover import Backoff
@@ -175,7 +175,8 @@ class StoppingHandlers:
     def _mark_stuck(self, entry: _Interrupted, blocks_loop: bool) -> None:
         lease, first = entry.lease, not entry.stuck
         entry.stuck = True
-        timed_out = isinstance(error := lease.context.error, AttemptTimedOut)
+        error: BaseException | None = lease.context.error
+        timed_out = isinstance(error, AttemptTimedOut)
         if first:
             log.error(
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
@@ -185,7 +186,10 @@ class StoppingHandlers:
                 + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
                 extra=OBSERVED if timed_out else None,
             )
-        if first and isinstance(error, AttemptTimedOut):
+        if not timed_out:  # without `on_stuck`, an overdue handler may yet succeed
+            is_durable = lease.context.durable is not None
+            error = None if self.on_stuck is None else deadline_error(lease.context, is_durable)
+        if first and error is not None:
             notifier = self._reporter.notifier
             (notifier.notify_while_blocked if blocks_loop else notifier.notify)(lease, error)
         if self.on_stuck is not None and (first or blocks_loop):

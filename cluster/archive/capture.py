@@ -144,7 +144,7 @@ class Capture:
             elif kind == EventKind.REPLAYED and name not in died:  # or its death has no row
                 removal = rows.REPLAYED
             else:
-                if state == ExecutionState.DEAD:
+                if state in (ExecutionState.DEAD, ExecutionState.CANCELLED):
                     died.add(name)
                 continue
             row = (

@@ -210,10 +210,7 @@ class Dispatcher:
             scheduler.workers.heard(execution.latest.worker, execution.job.queue, 0)
             may_clean_up = execution.cancel_requested and (execution.cleans_up or not buffered)
             if may_clean_up and may_run_on(execution, scheduler.now_ms()):
-                follows = not execution.cleans_up
-                return Heartbeat(
-                    "extended", beat.lease_remaining_ms, beat.instruction, cleans_up=follows
-                )
+                return replace(beat, verdict="extended", cleans_up=not execution.cleans_up)
             if execution.is_paused:  # a worker of any release gives up a lease that is wanted
                 return replace(beat, wanted=buffered, paused=True)
             if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):

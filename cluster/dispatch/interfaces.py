@@ -36,6 +36,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     cleans_up: bool = False
     """Whether it is cancelled, and may store its running checkpoints before its clean-up."""
     paused: bool = False
+    overdue: bool = False
 
 
 class NotServing(Exception):

@@ -67,6 +67,7 @@ async def continued_table(call: ScopedCall, ended: Execution, from_checkpoint: s
         messages=table.messages,
         past_message_ids=record.past_message_ids,
         streams=streams,
+        requests=record.requests,
     )
 
 
@@ -145,6 +146,11 @@ def _warn_of_new_child(call: ScopedCall, name: str, child: Execution | None) -> 
         call.warnings += (
             f"call {name!r} gets a new child, without the checkpoints of the dead letter"
             f" {_id_of(child)}: to keep those, replay that child before you continue its parent",
+        )
+    elif child.missed_deadline and len(call.warnings) < _NAMES_SHOWN:
+        call.warnings += (
+            f"call {name!r} gets a new child, without the checkpoints of {_id_of(child)}, which has"
+            " missed its deadline: only the replay of a dead parent resumes that child",
         )
 
 

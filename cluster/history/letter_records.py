@@ -20,12 +20,13 @@ from timeball.cluster.history.lookups import required
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import call_outcome
 from timeball.cluster.state.archived.dead_letters import PART_BYTES, max_parts, staging
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
-from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_of
+from timeball.cluster.state.model.workflows import CANCELLED, DEAD, Workflow, workflow_id_of
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.durable import CheckpointStatus
@@ -155,18 +156,26 @@ def add_warning(call: ScopedCall, warning: str) -> None:
 
 async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
     has_level = call.services.state.level >= feature_levels.DURABLE_TASKS
-    if not (has_level and workflow.finished_ms and workflow.counts[DEAD]):
+    has_overdue = _resumes_overdue(call) and workflow.counts[CANCELLED]
+    if not (has_level and workflow.finished_ms and (workflow.counts[DEAD] or has_overdue)):
         return []
     steps = [
         (end.job, end.nominal_ms)
         for subgraph in workflow.subgraphs.values()
         for place, end in enumerate(subgraph.ends)
         if end is not None
-        and subgraph.states[place] == DEAD
+        and (
+            subgraph.states[place] == DEAD
+            or (has_overdue and subgraph.jobs[place] and subgraph.is_overdue(place))
+        )
         # After a failed parent, a step gets new input and is a new job.
         and not any(map(subgraph.has_failed, subgraph.graph.steps[place].after))
     ]
     return await _related(call, steps)
+
+
+def _resumes_overdue(call: ScopedCall) -> bool:
+    return call.services.state.level >= feature_levels.RESUMED_OVERDUE
 
 
 async def staged(call: ScopedCall, record: bytes) -> bytes:
@@ -197,13 +206,22 @@ def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tup
     children = []
     for name in table.recent_failures:
         child, error = table.checkpoints[name].child, table.checkpoints[name].error
+        is_overdue = _resumes_overdue(call) and overdue.was_stopped(table.checkpoints[name])
+        is_new = error is not None and error.error_type in _NOT_RESUMED and not is_overdue
         if child is not None and not call.may_see_relative(table, child[0]):
             add_warning(
                 call, f"call {name!r} stays failed: this API key may not use its child's queue"
             )
-        elif child is not None and not (error and error.error_type in _NOT_RESUMED):
+        elif child is not None and not is_new:
             children.append(child)
     return children
+
+
+def _cancelled_children(call: ScopedCall, execution: Execution) -> list[tuple[int, int]]:
+    """Return the same for an execution that a deadline has stopped."""
+    if execution.table is None or not overdue.can_resume(call.services.state.level, execution):
+        return []
+    return _failed_children(call, overdue.uncancelled(execution.table))
 
 
 async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
@@ -218,6 +236,8 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
                 related.append(Related(execution.job.id, execution.nominal_ms))
             if execution.state is ExecutionState.DEAD:
                 named += _failed_children(call, execution.table)
+            else:
+                named += _cancelled_children(call, execution)
         async for identity, archived in read_archived(
             call, [one for one, job in jobs if job is None]
         ):
@@ -228,6 +248,11 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
                 record, table = await _encoded(call, archived, None)
                 related.append(Related(*identity, record))
                 named += _failed_children(call, table)
+                size += len(record)
+            elif overdue.can_resume(state.level, archived.execution):
+                record = encode_letter(archived.record, archived.execution, None)
+                related.append(Related(*identity, record))
+                named += _cancelled_children(call, archived.execution)
                 size += len(record)
             elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
                 related.append(Related(*identity, result=(table.parent, archived.execution.result)))

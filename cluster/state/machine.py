@@ -33,7 +33,14 @@ from timeball.cluster.state.apply import (
     timetables,
     waits,
 )
-from timeball.cluster.state.apply.durable import backpressure, deadlocks, overdraft, pins, replies
+from timeball.cluster.state.apply.durable import (
+    backpressure,
+    deadlocks,
+    overdraft,
+    pins,
+    replies,
+    reply_copies,
+)
 from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
 from timeball.cluster.state.apply.durable_operations.send_or_start import send_or_start
@@ -63,6 +70,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import bounds, feature_levels, operations
 from timeball.cluster.state.schema.definitions import NewJob, Options
+from timeball.cluster.state.schema.durable import SentRequest
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -262,6 +270,7 @@ _RULES: Final[dict[type, Rule]] = {
     operations.StageLetter: archived_letters.stage_letter,
     operations.WriteCheckpoints: checkpoints.write_checkpoints,
     operations.SendMessage: checkpoints.send_message,
+    operations.ExpectReply: reply_copies.expect_reply,
     operations.SendOrStart: send_or_start,
     operations.Suspend: suspension.suspend,
     operations.EndSleep: suspension.end_sleep,
@@ -358,6 +367,10 @@ class StateMachine(StateReader):
     def awaited_by(self, execution: Execution) -> list[Execution]:
         """Return the unfinished executions whose end or reply an execution waits for."""
         return waits.awaited_executions(self._store, execution)
+
+    def copied_replies(self, job_id: int, nominal_ms: int, message_id: str) -> list[SentRequest]:
+        """Return the copies of an execution's reply that its askers have."""
+        return reply_copies.copies_of(self._store, job_id, nominal_ms, message_id)
 
     def reuses_key(self, new: NewJob) -> bool:
         """Return whether a different request holds this job's idempotency key."""

@@ -192,6 +192,8 @@ class Store:
         """Queues whose settings changed."""
         self.instructed: list[str] = []
         """Workers whose instruction changed."""
+        self.no_longer_finished: list[Execution] = []
+        """Those that retention has yet to take out of `finished`; see `durable.overdue`."""
         self.ended_workflows: list[Workflow] = []
         self.deleted_runs: dict[Execution, RunDetails] = {}
         self.events = EventBatch()

@@ -82,6 +82,7 @@ from mutants.state import (
     scheduled_workflow_rules,
     search_rules,
     state_rules,
+    wait_rules,
     workflow_rules,
 )
 
@@ -126,6 +127,7 @@ MUTANTS = (
     *room_rules.RULES,
     *lifecycle_rules.RULES,
     *request_rules.RULES,
+    *wait_rules.RULES,
     *retry_rules.RULES,
     *scheduled_workflow_rules.RULES,
     *queue_rules.RULES,

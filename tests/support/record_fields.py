@@ -70,6 +70,7 @@ def fields(**names_by_class: str) -> set[str]:
 
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
+    " no_longer_finished"
     " roster_changes"
     " deleted_runs scope _next_job _next_token _next_occurrence",
     Workflows="views stopping _oldest",

@@ -2,6 +2,7 @@
 
 A request is a message, and its reply is a value that names that message. `ask` is three calls: it
 sends with the key of a checkpoint, waits until the cluster has an outcome, and stores that.
+The cluster keeps a copy of the reply for the asker, until the last call drops it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from timeball.client.durable.record.calls import DurableCall, Fields, ReceiveCal
 from timeball.client.durable.record.checkpoint_values import value_type
 from timeball.client.durable.record.names import MAX_NAME
 from timeball.client.durable.record.table import CheckpointTable, copied
-from timeball.client.errors import InvalidRequest, Overloaded
+from timeball.client.errors import INBOX_FULL, Conflict, InvalidRequest, Overloaded
 from timeball.client.handlers.context import ExecutionContext, current_execution, masker_of
 from timeball.client.handlers.durable_methods import COLLECTING
 from timeball.client.handlers.request_methods import SyncTaskRequest, TaskRequest
@@ -167,7 +168,7 @@ class CloseCall(DurableCall):
 
 
 class NoRoom(Exception):
-    """The cluster has no room for the request of `ask`, so the run suspends and tries again."""
+    """A queue or an inbox has no room for a request, so the run suspends and tries again."""
 
 
 class _ClientCall(DurableCall):
@@ -176,7 +177,7 @@ class _ClientCall(DurableCall):
     kind = "value"
 
     def __init__(
-        self, name: str, work: Callable[[bool], Awaitable[Any]], identity: tuple[Any, ...] = ()
+        self, name: str, work: Callable[[bool], Awaitable[Fields]], identity: tuple[Any, ...] = ()
     ) -> None:
         super().__init__(name)
         self._work, self._identity = work, identity
@@ -188,7 +189,7 @@ class _ClientCall(DurableCall):
         return hash_of("ask", inputs) if inputs else 0
 
     async def create(self, blocking: bool) -> Fields:
-        return {"value": await self._work(blocking)}
+        return await self._work(blocking)
 
     def result(self, stored: Checkpoint) -> Any:
         return stored.value
@@ -202,9 +203,10 @@ class _ReplyWait(ReceiveCall):
     def poll(self) -> Fields:
         return {**super().poll(), "message": REPLY_MESSAGE + "/".join(self._sent)}
 
-    def result(self, stored: Checkpoint) -> None:
+    def result(self, stored: Checkpoint) -> str:
         if stored.status == "timed_out":
             raise StoredReplyTimeout(*self._sent)
+        return stored.message
 
 
 class StoredReplyTimeout(ReplyTimeout, ReceiveTimeout):
@@ -241,24 +243,29 @@ async def ask(
         outcome = start(method, blocking, *args)
         return outcome if blocking else await outcome
 
-    async def send(blocking: bool) -> list[str]:
-        message_id = message["message_id"] or current_execution().checkpoint_key
+    async def send(blocking: bool) -> Fields:
+        run = current_execution()
+        message_id = message["message_id"] or run.checkpoint_key
         keywords = {**message, "message_id": message_id, "wait_for_room": False}
+        keywords["asker"] = run.execution_id, run.token
         client = reading_client(given, None, blocking)
         try:
             sent = await invoke(client, "send_request", given, **keywords)
-        except Overloaded as error:  # its recipient may need this slot to make room
-            raise NoRoom(str(error)) from None
-        return [sent.execution_id, sent.message_id]
+        except (Overloaded, Conflict) as error:
+            if isinstance(error, Conflict) and error.reason != INBOX_FULL:
+                raise
+            raise NoRoom(str(error)) from None  # its recipient may need this slot to make room
+        return {"value": [sent.execution_id, sent.message_id]}
 
-    async def read(blocking: bool) -> Any:
+    async def read(blocking: bool) -> Fields:
         client = reading_client(sent[0], None, blocking)
         view = await invoke(client, "wait_for_reply", *sent, wait_ms=0, consistency="strong")
-        return msgspec.to_builtins(replace(view, result=None)) | {"result": view.result}
+        value = msgspec.to_builtins(replace(view, result=None)) | {"result": view.result}
+        return {"value": value, "drop": None if view.status == "pending" else [awaited]}
 
     sent = await make("ask", name, send, (given, message["name"], message["value"]))
     while True:
-        await make("ask's wait", f"{name} wait", sent, wait_ms)
+        awaited = await make("ask's wait", f"{name} wait", sent, wait_ms)
         request = msgspec.convert(await make("ask", f"{name} reply", read), RequestView)
         if request.status != "pending":  # as it is again once a dead letter is replayed
             return reply_of(request, kind, StoredRequestFailed)

@@ -46,7 +46,7 @@ class CheckpointWriter:
         denied: Callable[[Exception], None],
         is_held: Callable[[int], bool],
         lose: Callable[[int, str], None],
-        cancel: Callable[[int, bool], None],
+        cancel: Callable[[int, bool, bool], None],
     ) -> None:
         self._client = client
         self._is_held = is_held
@@ -130,7 +130,7 @@ class CheckpointWriter:
         refused, why = [], ""
         for write, result in zip(batch, results, strict=True):
             if result.cancel_requested:
-                self._cancel(write.item.token, result.cleans_up)
+                self._cancel(write.item.token, result.cleans_up, result.overdue)
             if result.verdict in ("stale", "finished", "unknown"):
                 lost = f"a checkpoint's write returned {result.verdict!r}"
                 self._lose(write, result.problem.detail if result.problem else lost)

@@ -127,7 +127,7 @@ class CheckpointTable:
         except (InvalidRequest, Conflict) as error:
             return await self._refused(call, fields, blocking, error)
         if result.cancel_requested and not context.is_interrupted:  # a process learns it later
-            context.cancel(result.cleans_up)
+            context.cancel(result.cleans_up, result.overdue)
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)

@@ -140,6 +140,14 @@ def preferred_wait_s(prefer: str) -> int:
     return min(_number(_preferred(prefer, "wait")), MAX_WAIT_S)
 
 
+def preferred_asker(request: Request) -> tuple[str, int]:
+    """Return the execution id and the token of the task that sends a request; else token 0."""
+    execution_id, _, token = _preferred(request.headers.get("prefer", ""), "asker").partition(".")
+    return execution_id, int(token) if token.isascii() and token.isdigit() and len(
+        token
+    ) < 19 else 0
+
+
 def prefers_minimal(request: Request) -> bool:
     """Return whether the client wants a batch response to list only the items that failed."""
     prefer = request.headers.get("prefer")

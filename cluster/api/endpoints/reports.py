@@ -296,7 +296,11 @@ def _heartbeat(call: ApiCall, ids: Ids, items: Items, prefix: str) -> list[messa
         beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered, reports)
         instruction = cast("messages.Instruction | None", beat.instruction)
         head = text, beat.verdict, beat.lease_remaining_ms, instruction
-        results.append(messages.Heartbeat(*head, beat.wanted, reports, beat.cleans_up, beat.paused))
+        results.append(
+            messages.Heartbeat(
+                *head, beat.wanted, reports, beat.cleans_up, beat.paused, beat.overdue
+            )
+        )
     return results
 
 

@@ -91,6 +91,7 @@ def delivered_table(
         execution.cleans_up,
         written,
         digests,
+        overdue=execution.missed_deadline,
         pinned_to=execution.version,
         cleanup_ms=0 if table.cleanup is None else max(table.cleanup.deadline_ms - now_ms, 0),
     )

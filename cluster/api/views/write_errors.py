@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from timeball.client.errors import Conflict, InvalidRequest, Overloaded, TimeballError, TooLarge
+from timeball.client.errors import (
+    INBOX_FULL,
+    Conflict,
+    InvalidRequest,
+    Overloaded,
+    TimeballError,
+    TooLarge,
+)
 from timeball.cluster.api.errors.rejections import BEYOND_LIMITS, conflict_at, refusal_error
 from timeball.cluster.api.views.durable import KIND_NAMES
 from timeball.cluster.state.machine import StateMachine
@@ -32,7 +39,8 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
             return Conflict(
                 f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"
                 f" messages, or of {durable.MAX_MAILBOX_BYTES >> 20} MiB: send again when it has"
-                " received some"
+                " received some",
+                reason=INBOX_FULL,
             )
         case WriteStatus.NO_ROOM if written.refusal is ChangeStatus.OUTDATED:
             return Overloaded("the awaited job has just moved to the archive: ask again")

@@ -27,6 +27,7 @@ from timeball.cluster.archive.commands import (
     Write,
 )
 from timeball.cluster.archive.rows import (
+    CANCELLED,
     CHANGES,
     DEAD,
     PLACE_BITS,
@@ -294,7 +295,7 @@ class ArchiveWriter:
     def _removed(self, row: Row) -> bool:
         """Return whether a later replay or purge is known already."""
         sql = "SELECT 1 FROM removals WHERE job = ? AND nominal_ms = ? AND position > ?"
-        return row.state == DEAD and bool(
+        return row.state in (DEAD, CANCELLED) and bool(
             scalar(self._db, sql, row.job, row.nominal_ms, row.position)
         )
 

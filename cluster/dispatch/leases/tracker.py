@@ -241,7 +241,9 @@ class LeaseTracker:
         if instructions := self._state.instructions:
             instruction, _ = instructions.get(execution.latest.worker, _NO_INSTRUCTION)
         if execution.cancel_requested:
-            return Heartbeat("cancel_requested", remaining_ms, instruction)
+            return Heartbeat(
+                "cancel_requested", remaining_ms, instruction, overdue=execution.missed_deadline
+            )
         return Heartbeat("extended", remaining_ms, instruction)
 
     def release_undelivered(self, execution: Execution, token: int) -> None:

@@ -17,6 +17,7 @@ from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
 from timeball.cluster.state.model.records import (
+    OVERDUE_REASONS,
     Execution,
     ExecutionState,
     Job,
@@ -176,7 +177,7 @@ def finish(
         tables.end_pause(store, execution)
     if store.deadlines.times:
         store.deadlines.discard(execution)
-    if execution.cancel_requested and target is _SUCCEEDED and execution.missed_deadline:
+    if execution.cancel_requested and target is _SUCCEEDED and execution.reason in OVERDUE_REASONS:
         execution.reason = ""  # it has finished before it could be stopped
     _leave(store, execution, counts)
     move(execution, event, target)
@@ -291,7 +292,7 @@ def finish_cancelled(store: Store, execution: Execution, event: TransitionEvent)
 
 def give_up_cleanup(store: Store, execution: Execution, event: TransitionEvent, why: str) -> None:
     """End a cancelled execution whose clean-up has not finished, with a warning."""
-    if not execution.missed_deadline:
+    if execution.reason not in OVERDUE_REASONS:
         execution.reason = why
     tables.table_of(store, execution).warn(_UNFINISHED_CLEANUP[why])
     finish_cancelled(store, execution, event)

@@ -28,7 +28,11 @@ from timeball.cluster.state.model.timetables import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
 from timeball.cluster.state.schema.bounds import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS, WAITING_RUNS
+from timeball.cluster.state.schema.feature_levels import (
+    RESUMED_OVERDUE,
+    SEPARATE_DEAD_RUNS,
+    WAITING_RUNS,
+)
 from timeball.cluster.state.schema.named_limits import MAX_USES
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
@@ -56,6 +60,9 @@ def trim(store: Store) -> None:
     settings = store.settings
     now_ms = store.log_time_ms
     steps = TRIM_STEP + len(store.touched)
+    if store.no_longer_finished:
+        store.finished = store.finished.without(store.no_longer_finished)
+        store.no_longer_finished = []
     _trim_finished(store, steps)
     _trim_dead(store, steps)
     store.counters.keys_forgotten += store.keys.trim(now_ms, settings.idempotency_keys, steps)
@@ -240,7 +247,7 @@ def _drop_job(store: Store, job: Job) -> None:
     if job.idempotency_key:
         store.keys.drop(job.id)
     if store.workflows.steps_by_job:
-        store.workflows.job_dropped(job.id)
+        store.workflows.job_dropped(job.id, store.level >= RESUMED_OVERDUE)
     store.jobs.remove(job)
     counts = store.queues[job.queue]
     counts.jobs -= 1

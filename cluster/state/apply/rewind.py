@@ -56,6 +56,9 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
 def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     now_ms, job = store.log_time_ms, execution.job
     delay_ms = _delay_while_ahead(execution, now_ms, from_ms)
+    table = execution.table
+    turn_ms = 0 if table is None else table.expiry_from_ms
+    is_delayed = turn_ms > now_ms and turn_ms == execution.due_ms and not execution.token
     if execution.due_ms > now_ms:
         due_ms = min(execution.due_ms, _due_ms(execution, now_ms, delay_ms))
         if execution.table is not None and execution.table.cleanup is not None:
@@ -68,16 +71,14 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     options, next_ms = job.options, max(execution.due_ms, now_ms)
     if delay_ms >= 0 and execution.suspended and not execution.token:
         next_ms = now_ms + delay_ms  # it has no due time while it waits for its predecessor
-    table = execution.table
-    turn_ms = 0 if table is None else table.expiry_from_ms
     has_turn = turn_ms > 0 or waits.delays_expiry(store, execution)
     if delay_ms >= 0 and options.expires_after_ms and not has_turn:  # the nominal time stays
         by_ms = min(next_ms + options.expires_after_ms, MAX_TIME_MS)
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
     began_ms = counts_from_ms(execution)
     execution.rewind(now_ms)
-    if table is not None:
-        table.expiry_from_ms = min(turn_ms, next_ms)
+    if table is not None and is_delayed:  # its expiry still counts from its due time
+        table.expiry_from_ms = next_ms
     start_deadline(store, execution, min(began_ms, now_ms if execution.token else next_ms))
 
 

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from timeball.cluster.state.apply import budget, dead_letters
-from timeball.cluster.state.apply.durable import replays, successors
+from timeball.cluster.state.apply.durable import overdue, replays, successors
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.apply.workflows import scheduled
 from timeball.cluster.state.indexes.fifo import Fifo
@@ -155,6 +155,8 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     of_runs = {one.job for steps in runs.values() for one in steps}
     children = [one for one in related if one.job not in of_runs]
     recalled = _recall(store, children, archived)
+    callers = {one.result[0].job for one in children if one.result is not None}
+    recalled += _make_overdue_dead(store, [one for one in children if one.job in callers])
     results = _replay_all(store, operation, letters, children)
     _drop_unused(store, recalled)
     for (job_id, nominal_ms, _, _), result in zip(operation.executions, results, strict=True):
@@ -182,7 +184,7 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
 
 def _recall_steps(store: Store, related: list[Related], letters: dict[int, DeadLetter]) -> None:
     """Put steps back for a retry, which may take several entries. Their children resume now."""
-    recalled = _recall(store, related, letters)
+    recalled = _recall(store, related, letters) + _make_overdue_dead(store, related)
     _accept_results(store, related)
     steps = store.workflows.steps_by_job
     children = [(one.job, one.nominal_ms, 0) for one in related if one.job not in steps]
@@ -207,8 +209,14 @@ def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLette
     letters = {}
     for one in related:
         if one.record and store.jobs.get(one.job) is None:
-            letter = decode_letter(one.record, one.job, one.nominal_ms, store.applied_index)
-            if letter is not None and letter.definition is None:
+            letter = decode_letter(
+                one.record, one.job, one.nominal_ms, store.applied_index, or_cancelled=True
+            )
+            if letter is None or letter.definition is not None:
+                continue
+            if overdue.can_resume(store.level, letter.execution):
+                overdue.undo_cancellation(letter.execution, store.log_time_ms)
+            if letter.execution.state is ExecutionState.DEAD:
                 letters[one.job] = letter
     return letters
 
@@ -234,6 +242,17 @@ def _recall(
             letter.execution.finished_ms = store.log_time_ms  # dead letters are in this order
             recalled.append(letter.execution)
     return recalled
+
+
+def _make_overdue_dead(store: Store, related: list[Related]) -> list[Execution]:
+    """As dead letters, these can get their children's results, and retention spares steps."""
+    changed = []
+    for one in related:
+        execution = store.execution_to_change(one.job, one.nominal_ms)
+        if execution is not None and overdue.can_resume(store.level, execution):
+            overdue.make_dead(store, execution)
+            changed.append(execution)
+    return changed
 
 
 def _accept_results(store: Store, related: list[Related]) -> None:

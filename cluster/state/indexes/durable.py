@@ -11,7 +11,7 @@ from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.durable import Activity
-from timeball.cluster.state.schema.requests import awaited_by
+from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
 
 
 class Need(NamedTuple):
@@ -60,6 +60,8 @@ class DurableIndex:
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
         self._awaited: dict[Execution, set[int]] = {}
+        self.askers: dict[tuple[int, str], set[tuple[Execution, AwaitedReply]]] = {}
+        """The keys of `ExecutionTable.requests` with their executions, by job and request id."""
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
         """The suspended executions that wait for a reply, by its job and its request's id."""
 
@@ -84,6 +86,8 @@ class DurableIndex:
             self.keys.add_lease(execution)
         for job_id in table.awaited.values():
             self.add_waiter(execution, job_id)
+        for key in table.requests:
+            self.add_asker(execution, key)
         self.add_pinned(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
@@ -102,6 +106,17 @@ class DurableIndex:
                 del by_id[message_id]
             if not by_id:
                 del self.awaiting[job]
+
+    def add_asker(self, asker: Execution, key: AwaitedReply) -> None:
+        """List an unfinished execution under a request that it has sent."""
+        self.askers.setdefault((key.job, key.message_id), set()).add((asker, key))
+
+    def discard_asker(self, asker: Execution, key: AwaitedReply) -> None:
+        """Undo `add_asker`."""
+        askers = self.askers[key.job, key.message_id]
+        askers.remove((asker, key))
+        if not askers:
+            del self.askers[key.job, key.message_id]
 
     def all_waiters(self) -> list[Execution]:
         """Return those that wait for a job or a reply, in the same order on every node."""

@@ -9,7 +9,7 @@ iterator, so that a taken item can be removed from it: an execution may hold man
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar
@@ -73,6 +73,17 @@ class Fifo(Generic[T]):
                 self._last = self._first
             blocks.appendleft(self._first)
         return item
+
+    def without(self, items: list[Any]) -> Fifo[T]:
+        """Return a copy that lacks the first occurrence of each of these items."""
+        kept: Fifo[T] = Fifo()
+        unwanted = Counter(items)
+        for item in self:
+            if unwanted.get(item):
+                unwanted[item] -= 1
+            else:
+                kept.append(item)
+        return kept
 
     def take_many(self, count: int) -> list[T]:
         """Remove and return the `count` leftmost items, which must exist.

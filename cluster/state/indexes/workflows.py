@@ -267,10 +267,12 @@ class Workflows:
         )
         self.end_step(subgraph, place, state, end, events)
 
-    def job_dropped(self, job_id: int) -> None:
+    def job_dropped(self, job_id: int, resumes_overdue: bool) -> None:
         """Unlink a deleted job from its step, unless the archive could bring it back to replay."""
         found = self.steps_by_job.get(job_id)
-        if found is not None and found[0].states[found[1]] != DEAD:
+        if found is None or (resumes_overdue and found[0].is_overdue(found[1])):
+            return
+        if found[0].states[found[1]] != DEAD:
             subgraph, place = self.steps_by_job.pop(job_id)
             self.will_change(subgraph.workflow, subgraph)
             subgraph.jobs[place] = 0

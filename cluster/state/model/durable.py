@@ -30,12 +30,13 @@ from timeball.cluster.state.schema.durable import (
     Parent,
     Pause,
     Pin,
+    SentRequest,
     TableRecord,
     max_table_bytes,
 )
 from timeball.cluster.state.schema.layouts import slots
 from timeball.cluster.state.schema.named_limits import LimitKey, Uses
-from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, reply_in
+from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, AwaitedReply, reply_in
 
 TABLE_BYTES: Final = 1_500
 """An empty table, with its parent."""
@@ -64,6 +65,7 @@ class ExecutionTable:
             "checkpoint_bytes",
             "mailbox_bytes",
             "places",
+            "request_bytes",
             "unread",
             "warning_bytes",
         ),
@@ -138,6 +140,8 @@ class ExecutionTable:
         """The time from which the job's deadline counts; 0 for the nominal time."""
         self.pause: Pause | None = None
         self.pin: Pin | None = None
+        self.requests: dict[AwaitedReply, SentRequest] = {}
+        self.request_bytes = 0
         self.expiry_from_ms = 0
         """The time from which `expires_after_ms` counts; 0 for the nominal time."""
         self.is_let_through = False
@@ -173,6 +177,7 @@ class ExecutionTable:
             self.pause,
             self.pin,
             self.expiry_from_ms,
+            tuple(self.requests.values()),
             self.is_let_through,
         )
 
@@ -221,6 +226,8 @@ class ExecutionTable:
         table.deadline_from_ms, table.pause = record.deadline_from_ms, record.pause
         table.pin = record.pin
         table.expiry_from_ms = record.expiry_from_ms
+        for request in record.requests:
+            table.put_request(request)
         table.is_let_through = record.is_let_through
         return table
 
@@ -240,7 +247,7 @@ class ExecutionTable:
     def size(self) -> int:
         """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
-        texts = self._past_bytes + self.warning_bytes + self.stream_bytes
+        texts = self._past_bytes + self.warning_bytes + self.stream_bytes + self.request_bytes
         if self.pin is not None:
             texts += _PIN_BYTES
         texts += 0 if self.pause is None else warning_bytes(self.pause.reason)
@@ -355,6 +362,17 @@ class ExecutionTable:
             receivers.pop(checkpoint.name, None)
             if not receivers:
                 del self._receivers[checkpoint.message]
+
+    def put_request(self, request: SentRequest) -> None:
+        """Add a request that the execution has sent, or replace it."""
+        self.remove_request(request.key)
+        self.requests[request.key] = request
+        self.request_bytes += request_bytes(request)
+
+    def remove_request(self, key: AwaitedReply) -> None:
+        """Undo `put_request`, if the request is there."""
+        if (request := self.requests.pop(key, None)) is not None:
+            self.request_bytes -= request_bytes(request)
 
     def note_end(self, child_id: int, queue: str) -> None:
         """Record the queue in which a child has ended."""
@@ -471,6 +489,12 @@ def uses_bytes(uses: Uses) -> int:
 def message_bytes(message: Message) -> int:
     """Return what a message counts toward `MAX_MAILBOX_BYTES`."""
     return len(message.value) + _text_bytes(message.name + message.id)
+
+
+def request_bytes(request: SentRequest) -> int:
+    """Return what a sent request is charged for, with the copy of its reply."""
+    texts = request.message_id + "".join(request.scope)
+    return _AWAITED_BYTES + _text_bytes(texts) + len(request.value)
 
 
 def warning_bytes(text: str) -> int:

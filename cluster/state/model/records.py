@@ -63,6 +63,9 @@ _ACTIVE: Final = JobState.ACTIVE
 _DEAD: Final = ExecutionState.DEAD
 _CANCELLED: Final = ExecutionState.CANCELLED
 DEADLINE_EXCEEDED: Final = "deadline_exceeded"
+RUN_OVERDUE: Final = "workflow_deadline_exceeded"
+"""The reason of a step that was cancelled at the deadline of its schedule's run."""
+OVERDUE_REASONS: Final = (DEADLINE_EXCEEDED, RUN_OVERDUE)
 
 ExecutionRecord: Any = layout(
     __name__,

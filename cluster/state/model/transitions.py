@@ -103,6 +103,12 @@ TRANSITIONS: tuple[Transition, ...] = (
         for event, to, guard in _ENDS_OF_LEASE
     ],
     Transition(_DEAD, TransitionEvent.REPLAY, _SCHEDULED, "new attempt budget"),
+    Transition(
+        _CANCELLED,
+        TransitionEvent.REPLAY,
+        _DEAD,
+        "stopped by a deadline, and about to resume with its parent or workflow",
+    ),
 )
 
 TERMINAL: Final = frozenset(

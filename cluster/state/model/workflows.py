@@ -13,7 +13,7 @@ import enum
 from collections import deque
 from typing import Final, TypeAlias
 
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import OVERDUE_REASONS, Execution
 from timeball.cluster.state.model.sizes import (
     KEPT_RECORD,
     Usage,
@@ -154,6 +154,11 @@ class Subgraph:
     def name_of(self, place: int) -> str:
         """Return a step's full name, which is unique in the workflow."""
         return self.prefix + self.graph.steps[place].name
+
+    def is_overdue(self, place: int) -> bool:
+        """Whether a deadline has ended a step."""
+        end = self.ends[place]
+        return end is not None and end.reason in OVERDUE_REASONS
 
     def has_failed(self, place: int) -> bool:
         """Return whether an ended step has failed, or one of the steps that it added."""

@@ -15,6 +15,7 @@ from timeball.cluster.state.schema.bounds import MAX_RESULT_BYTES, MAX_TIME_MS
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.named_limits import Acquisition, Uses
+from timeball.cluster.state.schema.requests import AwaitedReply
 from timeball.cluster.state.schema.streams import Append, Shared, StreamsRecord
 
 MAX_CHECKPOINTS: Final = 10_000
@@ -146,6 +147,25 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sent_ms: int
 
 
+class SentRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request whose reply its asker has not stored yet; see `apply.durable.reply_copies`."""
+
+    job: int
+    nominal_ms: int
+    message_id: str
+    scope: Scope
+    """The queues from which the asker may get the reply."""
+    queue: str = ""
+    """Where the reply was given; "" until it is copied."""
+    value: bytes = b""
+    is_rejected: bool = False
+
+    @property
+    def key(self) -> AwaitedReply:
+        """The asked execution, and the request's id."""
+        return AwaitedReply(self.job, self.nominal_ms, self.message_id)
+
+
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The execution that called a child, and the name of the call's checkpoint."""
 
@@ -226,6 +246,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pause: Pause | None = None
     pin: Pin | None = None  # feature level 14
     expiry_from_ms: int = 0  # feature level 16
+    requests: tuple[SentRequest, ...] = ()  # feature level 16
     is_let_through: bool = False  # feature level 16
 
 

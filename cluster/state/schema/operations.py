@@ -1059,6 +1059,20 @@ class SetPaused(AdminOperation, frozen=True, tag=76):
     reason: str = ""
 
 
+class ExpectReply(Operation, frozen=True, tag=165):
+    """Have a reply copied to the task that has asked. Result: whether that is recorded.
+
+    `asker` is (job, nominal_ms, token), and `request` is (job, nominal_ms, message id). `scope` is
+    that of the API key which has sent the request.
+    """
+
+    LEVEL = feature_levels.COPIED_REPLIES
+
+    asker: tuple[int, int, int]
+    request: tuple[int, int, str]
+    scope: tuple[str, ...] = ()
+
+
 class ContinueExecution(AdminOperation, frozen=True, tag=85):
     """Create a job that begins with `table`, a `TableRecord` that may be staged.
 

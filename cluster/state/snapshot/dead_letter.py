@@ -108,15 +108,18 @@ def _as_ended(record: JobRecord, job: Job) -> JobRecord:
     )
 
 
-def decode_letter(encoded: bytes, job_id: int, nominal_ms: int, index: int) -> DeadLetter | None:
+def decode_letter(
+    encoded: bytes, job_id: int, nominal_ms: int, index: int, *, or_cancelled: bool = False
+) -> DeadLetter | None:
     """Decode the letter with this identity; None if a snapshot with it would not load."""
+    states = (ExecutionState.DEAD, ExecutionState.CANCELLED if or_cancelled else None)
     try:
         record = _decode(encoded)
         job, dead = record.job, record.job.execution
         if (
             dead is None
             or (job.id, dead.job, dead.nominal_ms) != (job_id, job_id, nominal_ms)
-            or dead.state is not ExecutionState.DEAD
+            or dead.state not in states
             or (job.recurrence is None) is not (record.definition is None)
         ):
             return None

@@ -398,6 +398,7 @@ class Recorder:
             asker, asked = [(x.job.id, x.nominal_ms, x.token) for x in runs]
             receive = partial(durable.CheckpointWrite, kind=durable.CheckpointKind.RECEIVE)
             wait = receive(*asker, "ask", message=AwaitedReply(*asked[:2], "r").message)
+            append(operations.ExpectReply(asker, (*asked[:2], "r"), ("requests",)))
             append(
                 operations.SendMessage(*asked[:2], "m", "r", b"\x01"),
                 operations.WriteCheckpoints([wait, receive(*asked, "next", message="m")]),
@@ -412,6 +413,27 @@ class Recorder:
                 reply = durable.CheckpointWrite(*asked, "reply", value=b"\x02", message=outcome)
                 append(operations.WriteCheckpoints([reply]))
             assert not self.machine._store.durable.awaiting
+
+        # A child misses its deadline, and resumes with its parent.
+        append(CreateJobs("", [NewJob("overdue", b"\xc0")]))
+        holds = []
+        for _ in ("parent", "child"):
+            runs = self.machine.list_executions(queue="overdue", limit=2).items
+            (run,) = [one for one in runs if not one.token]
+            append(Claim("w0", "", 60_000, [(run.job.id, run.nominal_ms)]))
+            holds.append((run.job.id, run.nominal_ms, run.token))
+            child = NewJob("overdue", b"\xc0", options=Options(deadline_ms=60_000))
+            call = durable.CheckpointWrite(
+                *holds[-1], "c", durable.CheckpointKind.CALL, child=child
+            )
+            append(operations.WriteCheckpoints([call]))
+        self.now_ms += 120_000
+        append(
+            operations.CancelOverdue([holds[1][:2]]),
+            operations.Fail([operations.Failure(*x, non_retryable=True) for x in holds[::-1]]),
+            operations.Replay([holds[0]]),
+        )
+        assert run.latest.finished_ms > run.finished_ms == 0
 
     def record_deploys(self, count: int) -> None:
         """Append entries in which pinned jobs are claimed by versions, declined and moved."""

@@ -21,6 +21,9 @@ def _act(action: str) -> dict[str, str]:
         raise Declined("no funds")
     if action == "crash":
         os._exit(3)
+    while action == "stop":
+        current_execution().raise_if_cancelled()
+        time.sleep(0.01)
     if action == "hang":
         time.sleep(60)
     if action == "enqueue":
@@ -55,3 +58,8 @@ def recorded(action: str) -> dict[str, str]:
 
 def handle_in_process(context) -> None:
     _act("decline")
+
+
+@app.task
+def recorded_in_thread(action: str) -> dict[str, str]:
+    return _act(action)

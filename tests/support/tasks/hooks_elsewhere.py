@@ -3,7 +3,7 @@
 import os
 from functools import partial
 
-from support.tasks.hooked import recorded
+from support.tasks.hooked import recorded, recorded_in_thread
 
 
 def record(kind, run):
@@ -12,4 +12,5 @@ def record(kind, run):
 
 
 for kind in ("before_run", "after_run", "on_retry", "on_failure"):
-    getattr(recorded, kind)(partial(record, kind))
+    for one in (recorded, recorded_in_thread):
+        getattr(one, kind)(partial(record, kind))

@@ -398,7 +398,13 @@ def _with_interruption(
     if execution is None or not execution.cancel_requested or execution.cleans_up:
         return result
     cleans_up = execution.table is not None and execution.table.cleanup is not None
-    return replace(result, suspend=True, cancel_requested=True, cleans_up=cleans_up)
+    return replace(
+        result,
+        suspend=True,
+        cancel_requested=True,
+        cleans_up=cleans_up,
+        overdue=execution.missed_deadline,
+    )
 
 
 def _queue_of(call: ApiCall, item: messages.CheckpointWrite) -> str:

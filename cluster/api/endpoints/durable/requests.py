@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -18,21 +18,33 @@ from timeball.cluster.api.calls.spec import (
     Reply,
     prefer,
 )
-from timeball.cluster.api.encoding.handler_results import APPLIED, HandlerResult, preferred_wait_s
+from timeball.cluster.api.encoding.handler_results import (
+    APPLIED,
+    HandlerResult,
+    preferred_asker,
+    preferred_wait_s,
+)
 from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.api.endpoints.durable.outside import deliver
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import ExpectReply
 from timeball.cluster.state.schema.requests import RequestStatus
-from timeball.cluster.wire.ids import encode_execution_id, execution_state
+from timeball.cluster.wire.ids import decode_execution_id, encode_execution_id, execution_state
 from timeball.cluster.wire.query import Parameter
 
 endpoints = Endpoints("durable tasks")
 
 _WAIT: Final = prefer("`wait=SECONDS` (at most 60): respond with the outcome, or after that long.")
+_WAIT_OR_ASKER: Final = prefer(
+    "`wait=SECONDS` (at most 60): respond with the outcome, or after that long."
+    " `asker=EXECUTION_ID.TOKEN`: keep a copy of the reply for this leased execution."
+)
 _OUTCOME: Final = Reply(messages.RequestView, "The request's outcome, which may be `pending`.")
+_FORGOTTEN: Final = (RequestStatus.EXPIRED, RequestStatus.UNANSWERED)
+"""What an execution may say of a request whose reply it has dropped."""
 _STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
     RequestStatus.PENDING: "pending",
     RequestStatus.REPLIED: "replied",
@@ -48,7 +60,7 @@ _STATUS_NAMES: Final[dict[RequestStatus, messages.RequestStatusName]] = {
     permission=permissions.SUBMIT,
     audit="operators",
     body=messages.NewMessage,
-    parameters=(REQUEST_ID_HEADER, _WAIT),  # the message id identifies a repeat
+    parameters=(REQUEST_ID_HEADER, _WAIT_OR_ASKER),  # the message id identifies a repeat
     replies={200: _OUTCOME},
     problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
@@ -56,7 +68,17 @@ async def send_request(call: ApiCall) -> HandlerResult:
     body: messages.NewMessage = call.body()
     call.services.require_level(feature_levels.REQUESTS, "a request")
     sent = await deliver(call, body, is_request=True)
+    await _expect_reply(call, sent)
     return await _outcome(call, sent.execution_id, sent.message_id, duplicate=sent.duplicate)
+
+
+async def _expect_reply(call: ApiCall, sent: messages.MessageSent) -> None:
+    execution_id, token = preferred_asker(call.request)
+    has_level = call.services.state.level >= feature_levels.COPIED_REPLIES
+    if token and has_level and call.may(permissions.WORK):
+        asker = (*call.identity(execution_id), token)
+        request = (*call.identity(sent.execution_id), sent.message_id)
+        await call.services.propose(ExpectReply(asker, request, call.patterns or ()))
 
 
 @endpoints.get(
@@ -85,6 +107,8 @@ async def _outcome(
     call: ApiCall, execution_id: str, message_id: str, *, duplicate: bool
 ) -> HandlerResult:
     waiters, clock = call.services.completion_waiters, asyncio.get_running_loop().time
+    if (copied := _copied_outcome(call, execution_id, message_id, duplicate)) is not None:
+        return HandlerResult(copied)
     execution = await require_execution(call, execution_id)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(call.request.headers.get("prefer", ""))
@@ -98,29 +122,58 @@ async def _outcome(
     return HandlerResult(_render(call, execution, message_id, duplicate), headers=headers)
 
 
+def _copied_outcome(
+    call: ApiCall, execution_id: str, message_id: str, duplicate: bool
+) -> messages.RequestView | None:
+    """Render an asker's copy of a reply that is no longer in memory."""
+    state = call.services.state
+    try:
+        copies = state.copied_replies(*decode_execution_id(execution_id), message_id)
+    except ValueError:
+        return None
+    copy = next((one for one in copies if call.may_use(one.queue)), None)
+    asked = state.execution(*call.identity(execution_id))
+    if copy is None or (asked and status_of(asked, message_id) not in _FORGOTTEN):
+        return None
+    status = RequestStatus.REJECTED if copy.is_rejected else RequestStatus.REPLIED
+    return messages.RequestView(
+        execution_id=execution_id,
+        message_id=message_id,
+        status=_STATUS_NAMES[status],
+        state="running" if asked is None else execution_state(asked),  # as it was at the reply
+        queue=copy.queue,
+        duplicate=duplicate,
+        applied_index=call.services.applied_index,
+        **_reply_fields(call, status, copy.value),
+    )
+
+
+def _reply_fields(call: ApiCall, status: RequestStatus, value: bytes) -> dict[str, Any]:
+    if status is RequestStatus.REJECTED:
+        return {"error": msgspec.msgpack.decode(value, type=messages.ReplyError)}
+    result, types = render_result(value, call.request.response_format)
+    return {"result": result, "result_types": types}
+
+
 def _render(
     call: ApiCall, execution: Execution, message_id: str, duplicate: bool
 ) -> messages.RequestView:
     status = status_of(execution, message_id)
     reply = None if execution.table is None else execution.table.reply_to(message_id)
-    result = types = error = None
-    if reply is not None and status is RequestStatus.REPLIED:
-        result, types = render_result(reply.value, call.request.response_format)
-    elif reply is not None and status is RequestStatus.REJECTED:
-        error = msgspec.msgpack.decode(reply.value, type=messages.ReplyError)
+    fields: dict[str, Any] = {}
+    if reply is not None and status is not RequestStatus.EXPIRED:
+        fields = _reply_fields(call, status, reply.value)
     elif status is RequestStatus.UNANSWERED and execution.state is ExecutionState.DEAD:
         last, limit = execution.latest.error, messages.MAX_REPLY_ERROR_CHARS
         if last is not None:
-            error = messages.ReplyError(last.error_type[:limit], last.message[:limit])
+            fields["error"] = messages.ReplyError(last.error_type[:limit], last.message[:limit])
     return messages.RequestView(
         execution_id=encode_execution_id(str(execution.job.id), execution.nominal_ms),
         message_id=message_id,
         status=_STATUS_NAMES[status],
         state=execution_state(execution),
         queue=execution.job.queue,
-        result=result,
-        result_types=types,
-        error=error,
+        **fields,
         duplicate=duplicate,
         applied_index=call.services.applied_index,
     )

@@ -26,6 +26,9 @@ from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, 
 from timeball.cluster.state.store import Store
 
 _STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
+CANCELLED_WITH_PARENT: Final = AttemptError(
+    durable.CHILD_CANCELLED, "the child was cancelled with its parent"
+)
 _SUMMARY_BYTES: Final = 100
 """Of an error's type and of its message. A failure is stored even if the table is full."""
 
@@ -39,6 +42,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     assert table is not None
     store.durable.clear_debt(execution)
     store.durable.discard_pinned(execution)
+    for key in table.requests:
+        store.durable.discard_asker(execution, key)
     table.abandoned = table.failure_reported = False
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
@@ -65,6 +70,10 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     table.note_end(child.job.id, child.job.queue)
     has_memory = may_grow(store, parent.job.queue, 0)
     call = call_outcome(store.level, table, name, child, has_memory=has_memory)
+    is_stopping = parent.cancel_requested and not parent.cleans_up
+    is_cancelled = child.state is ExecutionState.CANCELLED
+    if is_stopping and is_cancelled and store.level >= feature_levels.RESUMED_OVERDUE:
+        call = replace(call, error=CANCELLED_WITH_PARENT)
     if call.status is CheckpointStatus.FAILED:
         discard_calls(store, parent, [name])
     return settle(store, parent, call)

@@ -3,7 +3,7 @@
 A replay resumes. It tries again only what the task has not handled: the calls that failed, and the
 receives that timed out, after its last checkpoint was created. A child that is still a dead letter
 is replayed too, so that it resumes in turn and is not created twice. A call whose child is
-outside `Store.scope` stays as it is.
+outside `Store.scope` stays as it is. For a child that has missed its deadline, see `overdue`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.durable import streams, waiters
+from timeball.cluster.state.apply.durable import overdue, streams, waiters
 from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
 from timeball.cluster.state.apply.durable.tables import settle, table_of
 from timeball.cluster.state.model.durable import ExecutionTable
@@ -123,7 +123,10 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
         if not _may_change(store, table, failed):
             table.recent_failures.append(name)
             continue
-        child = _usable_child(store, failed)
+        child = None if failed.child is None else child_of(store, failed.child[0])
+        if child and overdue.was_stopped(failed) and overdue.can_resume(store.level, child):
+            overdue.make_dead(store, child)
+        child = _usable_child(child, failed)
         if child is not None and child.state is ExecutionState.DEAD:
             store.will_change(child)
             if reopen(store, child) is ItemResult.ACCEPTED:
@@ -139,9 +142,8 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
     return replayed
 
 
-def _usable_child(store: Store, failed: Checkpoint) -> Execution | None:
+def _usable_child(child: Execution | None, failed: Checkpoint) -> Execution | None:
     """Return the child of a failed call, if it can still give the call a result."""
-    child = None if failed.child is None else child_of(store, failed.child[0])
     if child is None or child.table is None or child.cancel_requested:
         return None
     if child.state in (ExecutionState.CANCELLED, ExecutionState.SKIPPED):

@@ -126,6 +126,8 @@ def wait_again(store: Store, waiter: Execution) -> None:
     For a call, that would create a second child.
     """
     table = tables.table_of(store, waiter)
+    for key in table.requests:
+        store.durable.add_asker(waiter, key)
     for name in sorted(table.awaited):
         call = table.checkpoints[name]
         other = awaited_by(store, call)

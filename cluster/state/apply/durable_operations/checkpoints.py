@@ -17,6 +17,7 @@ from timeball.cluster.state.apply.durable import (
     backpressure,
     idle,
     overdraft,
+    reply_copies,
     streams,
     tables,
     waiters,
@@ -32,6 +33,7 @@ from timeball.cluster.state.model.durable import (
     ExecutionTable,
     checkpoint_bytes,
     message_bytes,
+    request_bytes,
 )
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -46,7 +48,13 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.named_limits import Acquisition
 from timeball.cluster.state.schema.operations import Release, SendMessage, WriteCheckpoints
-from timeball.cluster.state.schema.requests import CLOSE, IS_CLOSED, IS_OPEN, reply_in
+from timeball.cluster.state.schema.requests import (
+    AWAITS_PREFIX,
+    CLOSE,
+    IS_CLOSED,
+    IS_OPEN,
+    reply_in,
+)
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
 from timeball.cluster.state.schema.streams import MAX_STREAMS, Append
 from timeball.cluster.state.schema.validation import are_valid_uses
@@ -133,7 +141,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
             return Written(WriteStatus.NO_ROOM, refusal=refusal)
         if store.level < feature_levels.DRAINING_BUDGET:  # since then, it is charged to the child
             size += backpressure.child_bytes(item.child)
-    size += RECORD_BYTES
+    answered = reply_copies.named_in(table, item.drop) if item.drop else []
+    size = max(size + RECORD_BYTES - sum(map(request_bytes, answered)), 1)
     if message is not None:  # its bytes only move
         table.remove_first_message(item.message)
     elif not (
@@ -143,6 +152,9 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
             store, execution, size, item.name if item.child is None else ""
         )
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
+    if answered:
+        reply_copies.forget(store, execution, answered)
+        item = replace(item, drop=tuple(x for x in item.drop if not x.startswith(AWAITS_PREFIX)))
     if item.child is not None:
         checkpoint = children.call(store, execution, checkpoint, item.child, item.shared)
     elif item.drop:  # the task has only chosen among its waits, so it has not handled a failure
@@ -160,6 +172,7 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         table.streams.keep()
     if item.kind is CheckpointKind.VALUE and (reply := reply_in(item.message)):
         announce(store, execution, reply[1])
+        reply_copies.copy_reply(store, execution, reply[1])
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
     suspend = backpressure.should_suspend(store, execution, size) or _is_about_to_clean_up(
         execution

@@ -10,7 +10,14 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import cancellation, leases, limit_usage
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import backpressure, deadlocks, overdraft, pins, tables
+from timeball.cluster.state.apply.durable import (
+    backpressure,
+    deadlocks,
+    overdraft,
+    pins,
+    reply_copies,
+    tables,
+)
 from timeball.cluster.state.apply.durable.replies import announce
 from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.durable_operations import checkpoints
@@ -148,6 +155,8 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     table, now_ms = tables.table_of(store, execution), store.log_time_ms
     size_before = table.size
     kept = kept_replies(table.replies())
+    reply_copies.forget(store, execution, table.requests.values())
+    reply_copies.copy_dropped(store, execution, kept)
     table.clear()
     store.durable.forget_waits(execution)
     for reply in kept:

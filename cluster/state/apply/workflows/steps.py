@@ -9,11 +9,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.durable import overdue
+from timeball.cluster.state.apply.durable.endings import child_of
 from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
+from timeball.cluster.state.model.records import (
+    OVERDUE_REASONS,
+    RUN_OVERDUE,
+    Execution,
+    ExecutionState,
+    JobState,
+)
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
     CANCEL_FORCED,
@@ -89,6 +97,9 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
 
 def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
     """Replay a retried step's dead letter, so that its execution id and attempts continue."""
+    ended = child_of(store, subgraph.jobs[place])
+    if ended and ended.reason in OVERDUE_REASONS and overdue.can_resume(store.level, ended):
+        overdue.make_dead(store, ended)
     execution = _dead_letter(store, subgraph.jobs[place])
     if execution is not None and replay_dead(store, execution) is ItemResult.ACCEPTED:
         return execution
@@ -127,7 +138,19 @@ def cancel_step(store: Store, subgraph: Subgraph, place: int) -> None:
     """Cancel the job of an active step, unless it handles failures or cleans up."""
     if _is_cancelled(subgraph, subgraph.graph.steps[place].when):
         force = subgraph.workflow.cancel == CANCEL_FORCED and store.level >= feature_levels.CLEANUP
+        _note_overdue_run(store, subgraph, place)
         cancel_job(store, subgraph.jobs[place], force)
+
+
+def _note_overdue_run(store: Store, subgraph: Subgraph, place: int) -> None:
+    started_by = subgraph.workflow.started_by
+    if started_by is None or store.level < feature_levels.RESUMED_OVERDUE:
+        return
+    run, step = store.execution(started_by[0], started_by[1]), child_of(store, subgraph.jobs[place])
+    is_overdue = run is not None and run.missed_deadline and not run.finished_ms
+    if is_overdue and step is not None and not step.cancel_requested:
+        store.will_change(step)
+        step.reason = RUN_OVERDUE
 
 
 def open_parents(subgraph: Subgraph, place: int) -> int:

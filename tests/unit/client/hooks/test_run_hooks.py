@@ -326,3 +326,58 @@ async def test_after_run_follows_a_process_that_is_killed_for_a_cancel(tmp_path)
         await until_lines(2)
     calls = [line.split()[:2] for line in file.read_text().splitlines()]
     assert calls == [["before_run", "NoneType"], ["after_run", "ExecutionCancelled"]]
+
+
+@pytest.mark.parametrize("how", ["async", "batch", "cleanup", "suspended", "no steps", "returns"])
+async def test_a_deadline_that_stops_a_task_is_one_failure(cluster, how):
+    async def single(n: int) -> None:
+        run = current_execution()
+        if how in ("cleanup", "suspended"):
+            await run.checkpoint("paid", int)
+        try:
+            await (run.receive("never") if how == "suspended" else asyncio.sleep(3_600))
+        except asyncio.CancelledError:
+            if how != "returns":
+                raise
+
+    async def many(items: list[int]) -> None:
+        await asyncio.sleep(3_600)
+
+    cleans = {"cleanup_timeout_ms": 60_000} if how in ("cleanup", "suspended", "no steps") else {}
+    if how == "batch":
+        slow = App("late").batch(size=1, deadline_ms=20_000)(many)
+    else:
+        slow = task(deadline_ms=20_000, **cleans)(single)
+    calls, client = record(slow, ("on_retry", "on_failure")), cluster.client()
+    async with Worker(client, tasks=[slow]):
+        job = await slow.submit(client, 1)
+        await cluster.advance(minutes=2)
+    view = await client.execution(job.execution_id)
+    assert view.state == ("succeeded" if how == "returns" else "cancelled")
+    assert calls == ([] if how == "returns" else ["on_failure ExecutionCancelled"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("run_in", "action"), [("thread", "stop"), ("process", "stop"), ("process", "hang")]
+)
+async def test_a_deadline_is_a_failure_in_a_thread_or_a_process(tmp_path, run_in, action):
+    (file := tmp_path / "calls").touch()
+    one = hooks_elsewhere.recorded if run_in == "process" else hooks_elsewhere.recorded_in_thread
+    one = one.with_options(headers={"file": str(file)}, deadline_ms=60_000)
+
+    async def until(kind):
+        while kind not in file.read_text():
+            threading.Event().wait(0.01)
+            await asyncio.sleep(0.005 if kind == "before_run" or action == "stop" else 0.5)
+
+    async with VirtualCluster(patience_s=0.02) as cluster, Worker(cluster.client(), tasks=[one]):
+        job = await one.submit(cluster.client(), action)
+        await until("before_run")
+        view = await cluster.client().execution(job.execution_id)
+        while not view.cancel_requested:
+            await asyncio.sleep(0.5)
+            view = await cluster.client().execution(job.execution_id)
+        await until("after_run")
+    calls = [line.split()[:2] for line in file.read_text().splitlines()]
+    assert calls[1:] == [["on_failure", "ExecutionCancelled"], ["after_run", "ExecutionCancelled"]]

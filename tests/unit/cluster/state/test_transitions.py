@@ -42,9 +42,12 @@ def test_execution_allows_only_the_transitions_in_the_table(source, event, targe
         assert execution.state is source
 
 
-def test_only_a_dead_letter_replay_leaves_a_terminal_state():
-    leaving = {(row.source, row.event) for row in TRANSITIONS if row.source in TERMINAL}
-    assert leaving == {(ExecutionState.DEAD, TransitionEvent.REPLAY)}
+def test_only_a_replay_leaves_a_terminal_state():
+    leaving = {row[:3] for row in TRANSITIONS if row.source in TERMINAL}
+    assert leaving == {
+        (ExecutionState.DEAD, TransitionEvent.REPLAY, ExecutionState.SCHEDULED),
+        (ExecutionState.CANCELLED, TransitionEvent.REPLAY, ExecutionState.DEAD),
+    }
 
 
 def test_only_a_claim_leads_to_a_lease():

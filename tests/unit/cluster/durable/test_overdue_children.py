@@ -1,0 +1,118 @@
+"""A child or a workflow step that has missed its deadline resumes like a dead one."""
+
+import asyncio
+
+import pytest
+
+from support.archive.durable_runs import Run
+from support.raft_harness import virtual
+from support.workflows.durable_driver import identity
+from timeball.client import Cron, NewJob, Retry
+from timeball.client.messages import NewStep
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.durable import CheckpointStatus
+
+
+def miss_deadline(driver, run):
+    driver.write(run, "paid")
+    driver.sleep(run, "nap", 60_000)
+    driver.suspend(run, "nap")
+    driver.now_ms += 5_000
+    assert driver.apply(op.CancelOverdue([identity(run)])) == [1]
+
+
+@pytest.mark.parametrize("expires_after_ms", [0, 1_000])
+def test_replay_resumes_an_overdue_child_while_a_snapshot_is_written(driver, expires_after_ms):
+    parent, options = driver.submit(), Options(deadline_ms=5_000, expires_after_ms=expires_after_ms)
+    child = driver.call(parent, "child", options=options)
+    grandchild, unwanted = driver.call(child, "grandchild"), driver.call(child, "unwanted")
+    driver.write(grandchild, "paid")
+    driver.suspend(grandchild)
+    driver.suspend(unwanted)
+    driver.apply(op.CancelJobs([unwanted.job.id]))
+    driver.write(child, "paid")
+    driver.now_ms += 5_000
+    driver.apply(op.CancelOverdue([identity(child)]))
+    driver.fail(child)
+    driver.fail(parent)
+    before, snapshot, twin = driver.machine.digest(), driver.machine.dump(), StateMachine()
+    driver.replay(parent)
+    twin.load(snapshot)
+    assert twin.digest() == before
+    assert parent.table.children == {"child": child.job.id}
+    assert child.table.children == {"grandchild": grandchild.job.id}
+    assert driver.machine.deadlines.times[child] == driver.now_ms + 5_000
+    assert unwanted.state is ExecutionState.CANCELLED
+    driver.check()
+    driver.complete(grandchild)
+    driver.complete(child, b"\x01")
+    assert parent.table.checkpoints["child"].value == b"\x01"
+
+
+@pytest.mark.parametrize("has_undone", [False, True])
+def test_overdue_step_resumes_unless_its_cleanup_has_stored_a_step(driver, has_undone):
+    driver.create("a", a={"options": Options(deadline_ms=5_000, cleanup_timeout_ms=9_000)})
+    miss_deadline(driver, step := driver.execution("a"))
+    driver.write(step, "$cleanup")
+    if has_undone:
+        driver.write(step, "refund")
+    driver.suspend(step, cleaned_up=True)
+    driver.retry()
+    assert (driver.execution("a") is step) is not has_undone
+    if not has_undone:
+        statuses = {name: one.status for name, one in step.table.checkpoints.items()}
+        assert statuses == {"paid": CheckpointStatus.DONE, "nap": CheckpointStatus.PENDING}
+    driver.reload()
+    driver.succeed("a")
+    assert driver.state == "succeeded"
+
+
+async def pay(client, queue):
+    run = await Run.claim(client, queue)
+    await run.write("paid", value=queue)
+    return run
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+@pytest.mark.parametrize("owner", ["parent", "workflow", "schedule"])
+@virtual
+async def test_overdue_job_and_its_child_resume_with_their_ids(history_nodes, owner, is_archived):
+    nodes = history_nodes(keep=1 if is_archived else 100)
+    client = await nodes.ready()
+    if owner == "parent":
+        parent = await Run.start(client, retry=Retry(1))
+        await parent.wait_for("child", "call", job=NewJob(queue="ships", deadline_ms=2_000))
+    elif owner == "workflow":
+        await client.create_workflow({"a": NewStep(queue="ships", deadline_ms=2_000)})
+    else:
+        steps, yearly = {"a": NewStep(queue="ships")}, Cron("0 3 1 1 *")
+        job = await client.put_job("m", queue="q", schedule=yearly, steps=steps, deadline_ms=2_000)
+        await nodes.admin("POST", f"/v1/jobs/{job.job_id}/trigger")
+    overdue = await pay(client, "ships")
+    await overdue.wait_for("child", "call", job=NewJob(queue="trucks"))
+    child = await pay(client, "trucks")
+    await child.wait_for("never", "receive")
+    await asyncio.sleep(3)
+    await nodes.run(2, queue="other")
+    assert nodes.in_memory(overdue.id) is not is_archived
+    state = nodes.nodes["a"].group.state
+    if owner == "parent":
+        await (await Run.claim(client)).fail()
+        await client.replay([parent.id])
+    else:
+        (workflow,) = [one async for one in client.workflows()]
+        await client.retry_workflow(workflow.workflow_id)
+    StateMachine().load(state.dump())  # which checks the invariants
+    resumed = await Run.claim(client, "ships")
+    assert (resumed.id, resumed.stored["child"].status) == (overdue.id, "pending")
+    again = await Run.claim(client, "trucks")
+    assert (again.id, again.stored["paid"].value) == (child.id, "trucks")
+    await again.complete("driven")
+    await resumed.complete("shipped")
+    await nodes.run(2, queue="other")
+    archived = await nodes.nodes["a"].group.services.archive.search(Filter(queue="ships"), None, 9)
+    assert [one.execution.state for one in archived.items] == [ExecutionState.SUCCEEDED]
