@@ -14,7 +14,7 @@ RULES = (
     Mutant(
         "key-order-waiting-job-is-passed",
         "Only the first job of a key starts.",
-        "cluster/dispatch/claims/key_order.py::is_behind",
+        "cluster/dispatch/claims/key_order.py::KeyOrder.is_behind",
         " or self._lines[key][0] != place",
         "",
         ["test_a_job_that_cannot_start_blocks_only_its_key"],
@@ -22,7 +22,7 @@ RULES = (
     Mutant(
         "key-order-starts-while-loading",
         "A new leader loads all due jobs before it starts an ordered one.",
-        "cluster/dispatch/claims/key_order.py::is_behind",
+        "cluster/dispatch/claims/key_order.py::KeyOrder.is_behind",
         "not self.is_loaded or ",
         "",
         ["test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earlier_ones"],
@@ -30,7 +30,7 @@ RULES = (
     Mutant(
         "key-order-is-leased-ahead",
         "An ordered job is not leased ahead.",
-        "cluster/dispatch/claims/queue_limits.py::ahead",
+        "cluster/dispatch/claims/queue_limits.py::QueueLimits.ahead",
         " or limiter.orders(execution.job)",
         "",
         ["test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one"],

@@ -4,9 +4,17 @@ from mutants.mutant import Mutant
 
 RULES = (
     Mutant(
+        "room-is-given-to-all-children",
+        "A parent that is let through calls only one child beyond the quota.",
+        "cluster/state/apply/durable_operations/children.py::call",
+        "tables.table_of(store, parent).is_let_through = False",
+        "pass",
+        ["test_a_parent_whose_children_all_wait_gets_one_more_at_a_time"],
+    ),
+    Mutant(
         "room-stall-lasts",
         "A full queue in which nothing advances lets the next job through.",
-        "cluster/dispatch/last_resort.py::_check",
+        "cluster/dispatch/last_resort.py::LastResort._check",
         "self._proposals.put(execution)",
         "pass",
         ["test_jobs_get_a_message_from_a_later_job_of_their_task"],
@@ -14,7 +22,7 @@ RULES = (
     Mutant(
         "room-intervals-do-not-grow",
         "Each holder lengthens the interval of the last resort.",
-        "cluster/dispatch/last_resort.py::_check",
+        "cluster/dispatch/last_resort.py::LastResort._check",
         "min(doublings, _MAX_DOUBLINGS)",
         "0",
         ["test_the_intervals_grow_across_a_change_of_the_leader"],
@@ -22,7 +30,7 @@ RULES = (
     Mutant(
         "room-stalled-queue-fills-the-cluster",
         "The last resort leaves room for other queues.",
-        "cluster/dispatch/last_resort.py::_check",
+        "cluster/dispatch/last_resort.py::LastResort._check",
         "not state.memory.has_room_for_debts",
         "False",
         ["test_a_stalled_queue_leaves_room_for_other_queues"],
@@ -30,7 +38,7 @@ RULES = (
     Mutant(
         "room-sleepers-count-as-stalled",
         "The last resort waits longer for holders that run or sleep.",
-        "cluster/dispatch/last_resort.py::_check",
+        "cluster/dispatch/last_resort.py::LastResort._check",
         "1 if is_waiting else _WORKING_FACTOR",
         "1",
         ["test_plain_jobs_run_beside_tasks_that_sleep_for_days_in_a_full_queue"],
@@ -38,7 +46,7 @@ RULES = (
     Mutant(
         "room-is-kept-for-an-idle-lease",
         "No room is kept for a lease that only waits.",
-        "cluster/dispatch/claims/room_blocked.py::update",
+        "cluster/dispatch/claims/room_blocked.py::_Gate.update",
         " or execution.is_idle",
         "",
         ["test_tasks_that_await_a_child_behind_an_event_end"],

@@ -106,8 +106,8 @@ RULES = (
         "refusals-are-remembered",
         "A request that created nothing can be retried with its id.",
         f"{JOBS}::create_jobs",
-        "if any(created.status in _REMEMBERED for created in answer):",
-        "if any(created.job for created in answer):",
+        "if any(created.status in _REMEMBERED for created in answer)",
+        "if any(created.job for created in answer)",
         ["test_rejected_duplicate_can_be_retried_later_with_the_same_request_id"],
     ),
     Mutant(

@@ -167,3 +167,19 @@ async def test_a_stalled_queue_leaves_room_for_other_queues(cluster):
         await cluster.advance(minutes=3)
     assert 400_000 < (await client.queue(QUEUE)).used_bytes < 570_000
     await cluster.client(timeout_ms=10).create(queue="other", payload="x" * 100_000)
+
+
+async def test_a_parent_whose_children_all_wait_gets_one_more_at_a_time(cluster):
+    @once
+    async def parent() -> None:
+        run = current_execution()
+        await asyncio.gather(*(run.call(f"child {n}", peer.step(1, [])) for n in range(10)))
+
+    client = cluster.client()
+    await client.update_queue(QUEUE, max_pending=2)
+    await parent.submit(client)
+    async with Worker(client, tasks=[parent, peer]):
+        await cluster.advance(seconds=2)
+        before = cluster._node.group.state.counters.created
+        await cluster.advance(seconds=12)
+    assert 1 <= cluster._node.group.state.counters.created - before <= 2
