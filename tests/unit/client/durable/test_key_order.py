@@ -96,11 +96,6 @@ async def test_a_job_that_cannot_start_blocks_only_its_key(cluster, obstacle, is
     assert await work(cluster, tags=["gpu"]) == ([2, 1] if is_cancelled else [2, 0, 1])
 
 
-async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(cluster):
-    await submit(cluster, event.with_options(requires=["gpu"]), event.with_options(delay=SECOND))
-    assert await work(cluster) == []
-
-
 async def test_a_higher_priority_passes_only_jobs_that_have_not_started(cluster):
     errors[0] = OSError()
     await submit(cluster, event, event, event.with_options(priority=9, delay=SECOND / 2))

@@ -601,3 +601,15 @@ async def test_a_new_leader_starts_no_ordered_job_before_it_has_loaded_the_earli
     claim = world.start_claim(wait_ms=1_000)
     await world.pass_ms(10)
     assert got(claim) == [first]
+
+
+async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world):
+    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
+    await configure(world, max_concurrency_per_key=1)
+    first = await world.job(options=Options("a", requires=("gpu",), hold_key=True))
+    second = await world.job(options=Options("a", hold_key=True), delay_ms=100)
+    claim = world.start_claim()
+    await world.pass_ms(200)
+    assert got(claim) is None
+    await world.cancel_job(first[0])
+    assert got(claim) == [second]
