@@ -129,7 +129,8 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
 
 def _is_part(store: Store, operation: CreateJobs) -> bool:
     """The refusals of a part are final, because another part of its batch may create jobs."""
-    return bool(operation.first_part) and store.level >= feature_levels.REMEMBERED_PARTS
+    is_part = bool(operation.first_part) and len(operation.jobs) > 0
+    return is_part and store.level >= feature_levels.REMEMBERED_PARTS
 
 
 def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
