@@ -1059,7 +1059,7 @@ class SetPaused(AdminOperation, frozen=True, tag=76):
     reason: str = ""
 
 
-class ExpectReply(Operation, frozen=True, tag=165):
+class ExpectReply(Operation, frozen=True, tag=173):
     """Have a reply copied to the task that has asked. Result: whether that is recorded.
 
     `asker` is (job, nominal_ms, token), and `request` is (job, nominal_ms, message id). `scope` is
