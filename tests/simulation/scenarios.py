@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from support.sim import limit_uses, run, store
 from support.sim.checks.tasks import Step as ProgramStep
 from support.sim.clients import (
-    batches,
     deploys,
     durable,
     enqueuers,
@@ -36,7 +35,6 @@ from support.sim.clients import (
     related_runs,
     stored_values,
     tasks,
-    tellers,
     timekeeper,
 )
 from support.sim.clients.base import Worker
@@ -44,6 +42,8 @@ from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.clients.task_programs import filling_program
 from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
 from support.sim.limits import Limits
+from support.sim.mixed import workload
+from support.sim.mixed.draws import Mix
 from support.sim.plans import Plan
 from support.sim.run import simulate
 from support.sim.unsafe import unsafe
@@ -124,6 +124,27 @@ def durable_runs(
     patches.append((durable, "KEYED_SHARE", keyed))
     patches += [(durable, "PAUSE_RATE", paused), (durable, "DEADLINE_SHARE", 0.0)]
     return Scenario(3, patches=patches, directors=3)
+
+
+ENDS_AT_A_VIOLATION = (
+    run.Simulation,
+    "_is_over",
+    lambda self: self.done or bool(self._consensus_checker.violations),
+)
+
+
+def mixed(
+    seconds: int,
+    steps: str,
+    submits: str,
+    max_bytes: int | None = None,
+    pause_s: float = 0.7,
+    **shares: float,
+) -> Scenario:
+    """Mixed jobs with only these steps, ways to submit and options, on one node."""
+    mix = Mix(shares, steps.split(), submits.split(), [], max_bytes, pause_s=pause_s)
+    patches = [(workload, "draw_mix", lambda *_: mix), ENDS_AT_A_VIOLATION]
+    return Scenario(seconds, patches=patches, mixed=True, nodes=1, skews_ms=[0])
 
 
 JOBS = Scenario(20, workers=3, submitters=3, queue_limits=True)
@@ -211,10 +232,10 @@ LIMITED_STEPS = Scenario(
     real_worker=True,
     named_limits=True,
 )
-TELLERS = Scenario(10, tellers=True)
-SLOW_TELLERS = Scenario(
-    6, patches=[(tellers, "BEFORE_CLOSE", tellers.IDLE), (tellers, "PAUSE_S", 0.6)], tellers=True
-)
+REQUESTS = mixed(10, "serve restart", "send_or_start", pause_s=0.3)
+REPLACED_JOBS = mixed(4, "work", "replacement", pause_s=0.3)
+LATE_CHILDREN = mixed(4, "sleep", "workflow", deadline_ms=1)
+IDLE_PARENTS = mixed(2, "idle", "many", max_bytes=20_000)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
@@ -229,12 +250,9 @@ UNANSWERED = Scenario(
     patches=[(enqueuers, "MEAN_PAUSE_S", 0.3), (enqueuers, "TIMEOUTS_MS", (1_000,))],
     shared_enqueues=True,
 )
-ENDS_AT_A_VIOLATION = (
-    run.Simulation,
-    "_is_over",
-    lambda self: self.done or bool(self._consensus_checker.violations),
+BATCHES = mixed(
+    4, "charge charge fail die work", "many", pause_s=0.2, batch=1, retry=1, timeout_ms=1
 )
-BATCHES = Scenario(4, patches=[(batches, "MEAN_PAUSE_S", 0.2), ENDS_AT_A_VIOLATION], batches=True)
 AUDIT = Scenario(3, audit=True)
 DEPLOYS = Scenario(8, patches=[(deploys, "MEAN_PAUSE_S", 0.5), ENDS_AT_A_VIOLATION], deploys=True)
 STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
@@ -357,10 +375,10 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "holder-blocks-its-children": (HELD_KEYS, {"deadlock"}),
     "progress-renews-nothing": (STEPS, {"renewal"}),
     "last-progress-is-dropped": (CALLS, {"annotation"}),
-    "inbox-always-closes": (SLOW_TELLERS, {"teller_lost"}),
-    "send-or-start-forgets-ended-jobs": (TELLERS, {"teller_twice"}),
-    "successor-begins-at-once": (TELLERS, {"teller_overlap"}),
-    "restart-drops-the-replies": (TELLERS, {"teller_reply"}),
+    "inbox-always-closes": (REQUESTS, {"request_lost"}),
+    "send-or-start-forgets-ended-jobs": (REQUESTS, {"request_twice"}),
+    "successor-begins-at-once": (REQUESTS, {"key_overlap"}),
+    "restart-drops-the-replies": (REQUESTS, {"request_reply"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
     "continuation-lacks-a-checkpoint": (RELATED_RUNS, {"task_continued"}),
     "waiters-get-no-outcome": (RELATED_RUNS, {"task_stuck"}),

@@ -82,6 +82,8 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
             checked["history"].update(outcome.history)
             checked["durable"].update(outcome.durable)
             checked["real workers"].update(outcome.tasks)
+            checked["mixed jobs"].update(outcome.mixed)
+            checked["operations"].update(outcome.operations)
             checked["named limits"].update(outcome.named_limits)
             checked["members"].update(outcome.members, seeds=bool(outcome.members))
             if outcome.violations:

@@ -25,7 +25,7 @@ FEATURES = {
     "scheduled_workflow": 1,
     "durable": 3,
     "real_worker": 3,
-    "tellers": 2,
+    "mixed": 6,
     "debounce": 2,
     "bulk": 2,
     "outbox": 2,
@@ -36,7 +36,6 @@ FEATURES = {
     "shared_enqueues": 1,
     "store": 1,
     "deploys": 2,
-    "batches": 2,
     "audit": 0,
 }
 """Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
@@ -47,7 +46,7 @@ _WORK = 350_000
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
-_BROKEN_BY_LEAP |= {"audit", "batches", "deploys", "tellers"}
+_BROKEN_BY_LEAP |= {"audit", "deploys", "mixed"}
 """Their checkers need the true time, which a leap of all clocks takes from the cluster."""
 
 
@@ -86,8 +85,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real tasks store values of hundreds of kilobytes. They need faster links."""
     real_worker: bool = False
     """Whether the client library's `Worker` runs durable tasks."""
-    tellers: bool = False
-    """Whether real tasks get requests by send-or-start, and end when idle."""
+    mixed: bool = False
+    """Whether real workers run jobs with any options, on which an operator takes any action."""
     debouncer: bool = False
     bulk: bool = False
     outbox: bool = False
@@ -98,8 +97,6 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether real workers of several versions decline jobs, and run pinned ones."""
     audit: bool = False
     """Whether an operator acts on jobs, and checks the audit log."""
-    batches: bool = False
-    """Whether real workers run a batch task, and other jobs have batches."""
     archive: bool = False
     searches: bool = False
     notifications: bool = False
@@ -112,9 +109,9 @@ def draw_features(seed: int) -> set[str]:
     """Return the features of a seed. At least one of them submits work."""
     rng = random.Random(f"{seed}/features")
     share = rng.choice([0.2, 0.35, 0.35, 0.5, 0.5, 0.75, 1.0])
-    common = ("members", "archive", "searches")
+    common = ("mixed", "members", "archive", "searches")
     drawn = {name for name in FEATURES if rng.random() < max(share, 0.6 * (name in common))}
-    work = ["jobs", "recurring", "workflows", "durable", "real_worker"]
+    work = ["jobs", "recurring", "workflows", "durable", "real_worker", "mixed"]
     return drawn if drawn.intersection(work) else {*drawn, rng.choice(work)}
 
 
@@ -164,14 +161,13 @@ def plan(
         scheduled_workflow="scheduled_workflow" in on,
         directors=(most - 1) * ("durable" in on),
         real_worker="real_worker" in on,
-        tellers="tellers" in on,
+        mixed="mixed" in on,
         debouncer="debounce" in on,
         bulk="bulk" in on,
         outbox="outbox" in on,
         shared_enqueues="shared_enqueues" in on,
         store="store" in on,
         deploys="deploys" in on,
-        batches="batches" in on,
         audit="audit" in on,
         archive="archive" in on,
         searches="searches" in on,

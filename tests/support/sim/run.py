@@ -29,7 +29,6 @@ from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.audit import AuditWorkload
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
-from support.sim.clients.batches import BatchWorkload
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.deploys import DeployWorkload
 from support.sim.clients.durable_workload import DurableWorkload
@@ -42,7 +41,6 @@ from support.sim.clients.reader import Reader
 from support.sim.clients.real_client import urls_of
 from support.sim.clients.stored_values import StoreWorkload
 from support.sim.clients.tasks import TaskWorkload
-from support.sim.clients.tellers import TellerWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
     Composer,
@@ -58,6 +56,7 @@ from support.sim.injector import Injector
 from support.sim.limit_uses import LimitUses
 from support.sim.loop import SimLoop, Spinning
 from support.sim.machines import Machines, MembersWitness
+from support.sim.mixed.workload import MixedWorkload
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
 from support.sim.plans import Plan
@@ -100,6 +99,10 @@ class Outcome(msgspec.Struct):
     """How much the checks of durable executions saw, by kind."""
     tasks: dict[str, int]
     """How much the checks of real workers saw, by kind."""
+    mixed: dict[str, int]
+    """The steps, actions and ends of the mixed jobs, by kind."""
+    operations: dict[str, int]
+    """The operations in the log, by class."""
     history: dict[str, int]
     """How much the checks of searches, reads, notifications and limits saw, by kind."""
     named_limits: dict[str, int]
@@ -164,11 +167,10 @@ class Simulation:
         )
         self.durable = DurableWorkload(self._around, plan)
         self.tasks = TaskWorkload(self._around, plan, self.places.values())
-        self.tellers = TellerWorkload(self._around, plan.seed, self.places.values())
+        self.mixed = MixedWorkload(self._around, plan.seed, self.places.values())
         self.stored = StoreWorkload(self._around, plan.seed, self.places.values())
         self.deploys = DeployWorkload(self._around, plan.seed, self.places.values())
         self.audit = AuditWorkload(self._around, plan.seed, self.places.values())
-        self.batches = BatchWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -268,12 +270,12 @@ class Simulation:
         self._submitters += self.durable.start()
         if plan.real_worker:
             self._submitters += self.tasks.start()
-        if plan.tellers:
-            self._submitters += self.tellers.start()
+        if plan.mixed:
+            self._submitters += self.mixed.start()
         if plan.store:
             self._submitters += self.stored.start()
-        for is_on, workload in [(plan.deploys, self.deploys), (plan.batches, self.batches)]:
-            self._submitters += workload.start() if is_on else []
+        if plan.deploys:
+            self._submitters += self.deploys.start()
         if plan.audit:
             self._submitters += self.audit.start()
         if plan.notifications:
@@ -305,7 +307,7 @@ class Simulation:
 
     def _is_over(self) -> bool:
         """No client can predict the cluster once a request has legally taken effect twice."""
-        return self.done or self.history.repeats_a_forgotten_id
+        return self.done or self.mixed.is_stuck or self.history.repeats_a_forgotten_id
 
     def _parts(self, name: str) -> tuple[Environment, str, random.Random]:
         return self._around, name, random.Random(f"{self.plan.seed}/{name}")
@@ -341,7 +343,9 @@ class Simulation:
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
             workflows=dict(self._workflows.counts),
             durable=dict(self.durable.checker.counts),
-            tasks=dict(self.tasks.checker.counts + self.tellers.checker.counts),
+            tasks=dict(self.tasks.checker.counts),
+            mixed=dict(+self.mixed.checker.counts),
+            operations=dict(self._consensus_checker.operations),
             history=dict(+self.history.counts),
             named_limits=dict(+self.named_limits.counts),
             members=dict(+self.machines.checker.counts),
@@ -382,7 +386,7 @@ class Simulation:
             if self.plan.composers or self.plan.scheduled_workflow:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
-                await check_at_rest(auditor)
+                await check_at_rest(auditor, self.mixed.checker.runs)
             await self._audit_history()
         await self.durable.judge(self._auditor.process, at_rest=final is not None)
         self.done = True
@@ -608,5 +612,6 @@ def _run(run: Simulation) -> Outcome:
     host = simulated_host(run.loop, run.plan.seed)
     relays = simulated_relays(run.loop)
     store = run.stored.store.patches()
-    with host, relays, workers, store, scaled_writes(run.plan.limits.archive_buffer_bytes):
+    writes = scaled_writes(run.plan.limits.archive_buffer_bytes)
+    with host, relays, workers, store, writes, run.mixed.patches():
         return run.run()

@@ -21,6 +21,7 @@ from timeball.cluster.state.schema.named_limits import (
     Allowance,
     LimitDefinition,
     LimitKey,
+    LimitUse,
     Override,
     Uses,
 )
@@ -71,6 +72,7 @@ class NamedLimitsChecker:
         self._definitions: dict[str, LimitDefinition] = {}
         self._overrides: dict[LimitKey, Override] = {}
         self._holds: dict[tuple[str, str | None], int] = {}
+        self._held_since_ms: dict[tuple[str, str | None], int] = {}
         self._ledger: defaultdict[LimitKey, list[_Charge]] = defaultdict(list)
         self._rate_since_ms: dict[LimitKey, int] = {}
         self._leases: dict[int, _Grant] = {}
@@ -160,7 +162,14 @@ class NamedLimitsChecker:
             self._holds.pop((hold.name, hold.key), None)
         elif result in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
             until_ms = hold.until_ms or self._now_ms + hold.delay_ms
+            if self._held_ms(hold.name, hold.key) < self._now_ms:
+                self._held_since_ms[hold.name, hold.key] = self._now_ms
             self._holds[hold.name, hold.key] = max(until_ms, self._held_ms(hold.name, hold.key))
+
+    def was_held(self, use: LimitUse, from_ms: int, to_ms: int) -> bool:
+        """Return whether the latest hold of a key covers all of this time."""
+        keys = (use.limit, use.key), (use.limit, None)
+        return any(self._held_ms(*x) > to_ms and self._held_since_ms[x] < from_ms for x in keys)
 
     def _held_ms(self, name: str, key: str | None) -> int:
         return self._holds.get((name, key), 0)

@@ -117,7 +117,7 @@ class LimitsChecker:
                     starts.pop(token, None)
         granted: defaultdict[str, list[Execution]] = defaultdict(list)
         for token, execution in state.leased.items():
-            if token // NUMBERED_PER_ENTRY == index:
+            if token // NUMBERED_PER_ENTRY == index and not execution.job.options.workflow:
                 granted[execution.job.queue].append(execution)
         for queue, new in granted.items():
             if queue in state.configured and queue not in applied.queues:
@@ -143,6 +143,7 @@ class LimitsChecker:
     def _judge(self, state: StateMachine, queue: str, new: list[Execution]) -> Iterator[str]:
         settings = state.configured[queue].settings
         of_queue = (one for one in state.leased.values() if one.job.queue == queue)
+        of_queue = (one for one in of_queue if not one.job.options.workflow)  # only its steps count
         # An idle lease may have returned, or been made active, later in the same entry.
         held = [one for one in of_queue if not (one.is_idle or one in self._were_idle)]
         keys = Counter(one.job.options.concurrency_key for one in held)

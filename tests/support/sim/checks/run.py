@@ -13,15 +13,17 @@ the time of sending, on the slowest clock of the run.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from zlib import crc32
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from support.sim.checks.timetable_events import QUEUE
 from timeball.bench.verify.checkers import check
 from timeball.bench.verify.history import Event, FinalState, ReportAnswered
 from timeball.bench.verify.run import Run
+from timeball.cluster.state.schema.operations import Operation, decode_entry
 
 
 class ConsensusChecker:
@@ -31,6 +33,7 @@ class ConsensusChecker:
         self.violations: list[str] = []
         self.applied_entries = 0
         self.leaderships = 0
+        self.operations: Counter[str] = Counter()
         self._entries: dict[int, tuple[int, int]] = {}
         self._leaders: dict[int, str] = {}
         self._digests: dict[int, tuple[str, str]] = {}
@@ -43,6 +46,8 @@ class ConsensusChecker:
         """Check that an applied entry is the same as on every other node at this index."""
         self.applied_entries += 1
         found = (term, crc32(entry))
+        if entry and index not in self._entries:
+            self._count(decode_entry(entry).operations)
         known = self._entries.setdefault(index, found)
         if known != found:
             self.violated(f"applied: {node} applied {found} at {index}, others {known}")
@@ -50,6 +55,13 @@ class ConsensusChecker:
         if index <= last:
             self.violated(f"applied: {node} applied {index} after {last}")
         self._last[node, life] = index
+
+    def _count(self, values: Iterable[object]) -> None:
+        """Count the operations among these, and those that they wrap."""
+        for each in values:
+            if isinstance(each, Operation):
+                self.operations[type(each).__name__] += 1
+                self._count(astuple(each))
 
     def installed(self, node: str, life: int, index: int) -> None:
         """Check that an installed snapshot does not move a node backward."""

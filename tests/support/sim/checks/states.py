@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from support.sim.clients.base import DURABLE
+from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -28,9 +28,9 @@ def find_violations(
             yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
         if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
             yield f"held_key: {execution.job.id} is leased while another execution holds its key"
-        yield from _ignores_pause_or_deadline(state, index, execution)
-    settings = [one.job.options.debounce for one in state.leased.values()]
-    keys = [debounce.key for debounce in settings if debounce is not None]
+        if state.execution(execution.job.id, execution.nominal_ms) or execution.finished_ms:
+            yield from _ignores_pause_or_deadline(state, index, execution)
+    keys = [x.job.options.debounce.key for x in state.leased.values() if x.job.queue == DEBOUNCED]
     if len(keys) > len(set(keys)):
         yield f"debounce_overlap: jobs with the keys {keys} are leased"
     for record in touched:

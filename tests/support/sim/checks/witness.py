@@ -43,9 +43,8 @@ class Witness(Observer):
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)
         self._run.audit.applied(state)
-        self._run.batches.applied(index, state, applied)
         self._run.deploys.applied(index, term, state, applied)
-        self._run.tellers.checker.applied(index, state, applied)
+        self._run.mixed.checker.applied(index, state, applied)
         if state.level < OVERLAP_WITH_TRIGGERS:
             self._run.old_overlap_index = max(self._run.old_overlap_index, index)
         lines = list(find_violations(state, index, applied.touched, self._run.old_overlap_index))

@@ -17,25 +17,16 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from support.sim.clients.base import AUDITED, Environment
-from support.sim.clients.real_client import real_client, urls_of
+from support.sim.clients.real_client import TEMPORARY, real_client, urls_of
 from support.sim.loop import Process
 from support.sim.node import SIGN_ON, Place
 from timeball.client import After
-from timeball.client.errors import (
-    IncompleteHistoryWarning,
-    NotCaughtUp,
-    NotFound,
-    OutcomeUnknown,
-    Overloaded,
-    StorageFull,
-    Unavailable,
-)
+from timeball.client.errors import IncompleteHistoryWarning, NotFound
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import AUDIT_LOG, AUDITED_DROPS, AUDITED_PEOPLE
 
 MEAN_PAUSE_S = 1.0
 _LARGEST_ENTRY = 50_000
-_TEMPORARY = (NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable)
 _PERSON = "operator@example.com"
 
 
@@ -80,14 +71,14 @@ class AuditWorkload:
     async def _run(self) -> None:
         around = self.around
         while around.true_ms() < around.ends_ms:
-            with contextlib.suppress(*_TEMPORARY, NotFound):
+            with contextlib.suppress(*TEMPORARY, NotFound):
                 if self._level >= AUDIT_LOG:
                     await self._act()
             await asyncio.sleep(self.rng.uniform(0, 2 * MEAN_PAUSE_S))
         while not around.honest:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         while self._level >= AUDIT_LOG:
-            with contextlib.suppress(*_TEMPORARY):
+            with contextlib.suppress(*TEMPORARY):
                 await self._check()
                 break
             await asyncio.sleep(0.5)

@@ -52,11 +52,10 @@ DEBOUNCED = "debounced"
 RELAYED = "relayed"
 SHARED_QUEUES = ("shared-1", "shared-2")
 DURABLE = "durable"
-TELLERS = "tellers"
+MIXED_QUEUES = ("mixed-1", "mixed-2")
 STORED = "stored"
 DEPLOYED = "deployed"
 AUDITED = "audited"
-BATCHED = "batched"
 LIMITED = "limited"
 NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
@@ -70,10 +69,9 @@ SEPARATE = (
     STORED,
     DEPLOYED,
     AUDITED,
-    BATCHED,
     LIMITED,
     NOTIFIED,
-    TELLERS,
+    *MIXED_QUEUES,
     *STEP_QUEUES,
     *TASK_QUEUES,
 )

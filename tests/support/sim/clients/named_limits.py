@@ -19,6 +19,7 @@ MEAN_PAUSE_S = 1.0
 DELAY_S = 20.0
 """Once faults have ended, a job with a key of its own must end within this time."""
 _CUSTOMER_KEY = "tb_" + "c" * 43
+_REVOKED_KEY = "tb_" + "r" * 43
 _OWN = "customer"
 """The only limit that the customer may use, and that the operator leaves alone."""
 
@@ -57,7 +58,7 @@ class LimitsOperator(Client):
         while around.true_ms() < around.ends_ms:
             if around.named_limits.state.level >= NAMED_LIMITS:
                 await self._declare(*limits.values())
-            if around.named_limits.state.limits.definitions.keys() == limits.keys():
+            if around.named_limits.state.limits.definitions.keys() >= limits.keys():
                 return True
             await asyncio.sleep(0.2)
         return False
@@ -135,7 +136,20 @@ class Customer(Client):
             while not around.is_calm:  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
         await self._pause(False)
+        await self._check_revocation()
         self.ended.set()
+
+    async def _check_revocation(self) -> None:
+        former = Client(self.around, "former", self.rng)
+        former.process, former.api_key = self.process, _REVOKED_KEY
+        key = messages.NewApiKey(
+            name=former.name, roles=("submit",), sha256=key_digest(_REVOKED_KEY).hex()
+        )
+        await self.insist("POST", "/v1/apikeys", Any, key)
+        await self.insist("DELETE", f"/v1/apikeys/{former.name}", Any)
+        answer = await former.insist("POST", "/v1/jobs", Any, messages.NewJob(queue=LIMITED))
+        if getattr(answer, "status", None) != 401:
+            self.around.violated(f"revoked_key: its request gets {answer}")
 
     async def _pause(self, paused: bool) -> bool:
         update = messages.LimitUpdate(key="paused", paused=paused)

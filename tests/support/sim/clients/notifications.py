@@ -55,6 +55,8 @@ class Subscriber(Client):
                 self.expect_full(put, f"the rule {name}")
             elif name == DEATHS:
                 self._created = before, history.index
+            elif self.rng.random() < 0.3:
+                await self.insist("POST", f"{_PATH}/{name}/test", messages.NotificationTestSent)
         self.ended.set()
 
     async def _receive(self) -> None:

@@ -20,12 +20,15 @@ from timeball.client import Client, SyncClient, messages
 from timeball.client.api.base import Surroundings, loop_ms
 from timeball.client.api.batching import LoopBatcher
 from timeball.client.api.connection import InsecureKeyWarning
-from timeball.client.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable
+from timeball.client.errors import NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
 from timeball.client.transport.http import SyncTransport, drive
 from timeball.client.transport.scopes import PerLoop
 from timeball.client.transport.sse import SILENCE_MS
+
+TEMPORARY = (NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable)
+"""The errors that faults and full queues cause."""
 
 
 def urls_of(places: Iterable[Place]) -> list[str]:

@@ -17,20 +17,12 @@ import zstandard
 
 from support.sim import store
 from support.sim.clients.base import STORED, Environment
-from support.sim.clients.real_client import real_client, urls_of
+from support.sim.clients.real_client import TEMPORARY, real_client, urls_of
 from support.sim.clients.tasks import WorkerHost
 from support.sim.loop import Process
 from support.sim.node import Place
 from timeball.client import App, Retry, StoredValueLost, TaskFailed, Worker, current_execution
-from timeball.client.errors import (
-    Conflict,
-    NotCaughtUp,
-    NotFound,
-    OutcomeUnknown,
-    Overloaded,
-    StorageFull,
-    Unavailable,
-)
+from timeball.client.errors import Conflict, NotFound
 from timeball.client.messages import STORED_MARK
 from timeball.client.store.copies import entry_of
 from timeball.cluster.archive.commands import Export
@@ -46,7 +38,6 @@ RESTS_S = (0.0, 0.0, 28.0)
 """Some runs wait until a clean-up could have deleted even their last value."""
 CLEAN_S = 70.0
 """Once faults have ended, the jobs must end and the store be clean within this time."""
-_TEMPORARY = (NotCaughtUp, OutcomeUnknown, Overloaded, StorageFull, Unavailable)
 _REFERENCE = re.compile(re.escape(STORED_MARK) + b"(.{32})", re.DOTALL)
 
 app = App("stored")
@@ -127,7 +118,7 @@ class StoreWorkload:
             if result != self._results[execution_id]:
                 self.around.violated(f"store_value: {execution_id} has another result")
             self.counts["stored results read"] += 1
-        except (*_TEMPORARY, NotFound, TimeoutError):
+        except (*TEMPORARY, NotFound, TimeoutError):
             return
         except (StoredValueLost, TaskFailed) as error:
             self.around.violated(f"store_missing: {execution_id}: {error}")
@@ -187,6 +178,9 @@ class StoreWorkload:
             await self._check_clean_up()
         for execution_id in self._results:
             await self._read(execution_id)
+        if self._is_upgraded():
+            with contextlib.suppress(*TEMPORARY):
+                await self._client.reset_stores()
         self.ended.set()
 
     def _is_upgraded(self) -> bool:
@@ -208,7 +202,7 @@ class StoreWorkload:
         """Some values recur, so that an upload meets the clean-up of an equal one."""
         rng = self.rng
         text, sleep_ms = large(rng.randrange(rng.choice([3, 10**6]))), rng.choice([0, 0, 50, 9_000])
-        with contextlib.suppress(*_TEMPORARY, Conflict):
+        with contextlib.suppress(*TEMPORARY, Conflict):
             job = await convert.submit(self._client, text, sleep_ms)
             self._results[job.execution_id] = (text[::-1] if sleep_ms else text) + "!"
 

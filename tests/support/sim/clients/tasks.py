@@ -22,7 +22,7 @@ from support.sim.clients.related_runs import RelatedRuns
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from support.sim.plans import Plan
-from timeball.client import Worker
+from timeball.client import Client, Worker, Workflow
 from timeball.client.errors import (
     Conflict,
     NotCaughtUp,
@@ -141,6 +141,10 @@ class TaskWorkload:
         count = rng.choice([6, 8] if self._large_bytes >= SMALL_BYTES else [8, 12, 16])
         count = 2 if self._large_bytes == HUGE_BYTES else count
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
+        if self._large_bytes == HUGE_BYTES:  # a graph that takes several entries
+            steps = [programs.plain.step([("." * (HUGE_BYTES // 3), 0)]) for _ in range(2)]
+            with contextlib.suppress(*_TEMPORARY, TooLarge):
+                await Workflow(steps).submit(self._client)
 
     async def _submit(self, batch: list[list[Step]]) -> None:
         batch = [self._related.with_steps(program) for program in batch]
@@ -309,9 +313,12 @@ class WorkerHost:
         name = f"{self.name}-{self._lives}"
         self._process = process = Process(self._around.loop, name)
         client = real_client(self._around, self._workload.urls, self.name, process, self._rng)
-        self._worker = Worker(client, tasks=self._workload.app, name=name, **self._options)
+        self._worker = self._new_worker(client, name)
         process.start(self._work(self._worker))
         self._later(self._rng.expovariate(1 / self._life_s), self._disturb)
+
+    def _new_worker(self, client: Client, name: str) -> Worker:
+        return Worker(client, tasks=self._workload.app, name=name, **self._options)
 
     async def _work(self, worker: Worker) -> None:
         programs.WORLD.set(self._workload.world)
@@ -339,6 +346,8 @@ class WorkerHost:
             self._later(pause_s + rng.expovariate(1 / self._life_s), self._disturb)
 
     def _exit(self) -> None:
+        if not self._process.alive:  # an operator has terminated it just before a fault
+            return
         self._process.kill()
         self._process.keep(self._worker)
         self._around.web.client_died(self._process)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Container
 from typing import Any
 
 from msgspec.structs import replace
@@ -230,14 +231,17 @@ class StepWorker(WorkflowClient):
         return await self.ask("POST", f"/v1/executions/{verb}", batch, kind=messages.Reports)
 
 
-async def check_at_rest(client: WorkflowClient) -> None:
-    """Check that every workflow has ended, and check those that no composer has followed."""
+async def check_at_rest(client: WorkflowClient, others: Container[str]) -> None:
+    """Check that every workflow has ended, and check those that no composer has followed.
+
+    `others` are the executions of another workload, which checks the workflows that they start.
+    """
     judge = client.judge
     listed = await client.read("/v1/workflows", messages.WorkflowList, "&limit=1000")
     for summary in listed.workflows:
         if summary.state == "running":
             judge.violated(f"workflow_stuck: {summary.workflow_id} {summary.step_counts}")
-        elif summary.started_by is not None:
+        elif summary.started_by is not None and summary.started_by not in others:
             run = judge.started_by.get(summary.started_by)
             if run is None or run.checked:
                 judge.violated(f"follow-ups: {summary.started_by} started {summary.workflow_id}")

@@ -1,0 +1,334 @@
+"""Checks the promises of the manual that hold for any job, whatever its options and its fate.
+
+The evidence is what the tasks report, and each execution's record as the first node applies an
+entry. No check calls a rule of the server.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from support.sim.checks.requests import RequestsChecker
+from support.sim.clients.base import MIXED_QUEUES, Environment
+from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Program
+from timeball.client import ExecutionContext, messages
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    Outcome,
+    limits_of,
+    payload_of,
+)
+from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+
+_LOST = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
+_EXPECTED_ERRORS = {
+    *("PlannedFailure", "NonRetryable", "ChildFailed"),  # of the program
+    *("NotCaughtUp", "OutcomeUnknown", "StorageFull", "Unavailable"),  # of an outage
+    *("FollowUpsRefused", "WorkflowRefused", "WorkflowCancelled", "WorkflowFailed"),
+}
+
+
+@dataclass(eq=False)
+class Tracked:
+    """What is known of one execution."""
+
+    id: str
+    execution: Execution
+    work: str
+    """What it does for the user. A child or a step that is created again has the same."""
+    parent: Tracked | None
+    token: int = 0
+    started_token: int = 0
+    failed_token: int = 0
+    """Its latest lease, the latest whose function was called, and the latest that has failed."""
+    position: int = -1
+    ended_ms: int = 0
+    was_replayed: bool = False
+    is_rewound: bool = False
+    """An operator has asked for its steps to run again."""
+    holds_key: bool = False
+
+    @property
+    def job_id(self) -> str:
+        return str(self.execution.job.id)
+
+    @property
+    def payload(self) -> Any:
+        packed = payload_of(self.execution)
+        return msgspec.msgpack.decode(packed) if packed else None
+
+    @property
+    def entity(self) -> str:
+        key = self.execution.job.idempotency_key
+        return key if key in ENTITIES else ""
+
+    @property
+    def line(self) -> object:
+        """What it shares with the jobs that must run before or after it; false if there is none."""
+        job, options = self.execution.job, self.execution.job.options
+        debounce = options.debounce
+        return self.entity or (debounce and (job.queue, options.concurrency_key, debounce.digest))
+
+    def with_ancestors(self) -> list[Tracked]:
+        return [self, *(self.parent.with_ancestors() if self.parent else ())]
+
+    def pending_waits(self) -> list[Checkpoint]:
+        stored = self.execution.table.checkpoints.values() if self.execution.table else ()
+        return [one for one in stored if one.status is CheckpointStatus.PENDING]
+
+    def __repr__(self) -> str:
+        one, options = self.execution, self.execution.job.options
+        waits = [
+            (x.name, x.child or (x.awaited and x.awaited.job) or x.message)
+            for x in self.pending_waits()
+        ]
+        state = "IDLE" if one.is_idle else "SUSPENDED" if one.suspended else one.state.name
+        key = options.concurrency_key + " held" * bool(options.hold_key)
+        return f"<{self.id} {one.job.queue} {state} {one.reason} {self.entity} key={key} {waits}>"
+
+
+class MixedChecker:
+    """Follows the executions of the mixed workload."""
+
+    def __init__(self, around: Environment) -> None:
+        self.around, self._violated = around, around.violated
+        self.counts: Counter[str] = Counter()
+        self.state = StateMachine()
+        self.runs: dict[str, Tracked] = {}
+        self.requests = RequestsChecker(self)
+        self.progress = 0
+        """Grows when an execution gets further than it has been."""
+        self._index = 0
+        self._unfinished: dict[str, Tracked] = {}
+        self._done_once: set[tuple[str, str]] = set()
+        self._charges: dict[tuple[str, str], tuple[Tracked, str]] = {}
+
+    def unfinished(self) -> list[Tracked]:
+        return list(self._unfinished.values())
+
+    def schedules(self) -> list[Job]:
+        return [job for key in KEYS if (job := self.state.named(f"mixed-{key}"))]
+
+    def has_work(self) -> bool:
+        return bool(self._unfinished or any(map(self.state.workflows.oldest_of, MIXED_QUEUES)))
+
+    # --- what clients and tasks report ---------------------------------------------------------
+
+    def acknowledged(self, created: messages.JobCreated) -> None:
+        known = (run.job_id for run in self.runs.values())
+        if created.job_id and created.job_id not in known:
+            self._violated(f"job_lost: {created.job_id} was acknowledged, and never existed")
+
+    def reached(self, execution_id: str, position: int, kind: str) -> bool:
+        """Return whether an execution begins this step for the first time."""
+        if is_new := position > (run := self.runs[execution_id]).position:
+            run.position = position
+            self.progress += 1
+            self.counts[f"step {kind}"] += 1
+        return is_new
+
+    def is_first_time(self, execution_id: str, name: str) -> bool:
+        is_first = (step := (self.runs[execution_id].work, name)) not in self._done_once
+        self._done_once.add(step)
+        return is_first
+
+    def returned(self, execution_id: str, found: int, expected: int) -> None:
+        if found != expected:
+            self._violated(f"job_result: {execution_id} has the result {found}, not {expected}")
+
+    def charged(self, execution_id: str, name: str, key: str) -> None:
+        """A step has one `checkpoint_key`, through retries, replays and retries of its workflow."""
+        run = self.runs[execution_id]
+        earlier, its_key = self._charges.get((run.work, name), (run, key))
+        self._charges[run.work, name] = run, key
+        pairs = zip(earlier.with_ancestors(), run.with_ancestors(), strict=True)
+        if key != its_key and not any(self._may_start_over(*pair) for pair in pairs):
+            self._violated(f"repeated_charge: {run} has another key for {name!r} than {earlier}")
+
+    def _may_start_over(self, earlier: Tracked, later: Tracked) -> bool:
+        """Work that has failed resumes, unless it was undone or memory no longer has it."""
+        if earlier is later or earlier.is_rewound:
+            return earlier.is_rewound
+        one, record = earlier.execution, self.around.history.records[earlier.id]
+        has_failed = one.state is ExecutionState.DEAD or one.missed_deadline
+        is_gone = record.facts is None or self.around.history.may_have_left_memory(record)
+        return not has_failed or is_gone or one.cleans_up
+
+    def batch_called(self, jobs: Sequence[ExecutionContext], items: list[Program]) -> None:
+        self.counts["batch calls of several jobs"] += len(items) > 1
+        uses = [limits_of(self.runs[job.execution_id].execution) for job in jobs]
+        keys = {frozenset((use.limit, use.key) for use in each) for each in uses}
+        if len(items) > BATCH_SIZE or len({item.key for item in items}) > 1:
+            self._violated(f"batch_call: one call has {items}")
+        if len(keys) > 1:
+            self._violated(f"batch_limits: one call has jobs with {uses}")
+
+    # --- what the cluster commits --------------------------------------------------------------
+
+    def applied(self, index: int, state: StateMachine, applied: ApplyResult) -> None:
+        """Process an entry when the first node has applied it."""
+        if index <= self._index:
+            return
+        self._index, self.state = index, state
+        found = [state.execution(*map(int, name.split("-"))) for name in self._unfinished]
+        found += [one for one in applied.touched if isinstance(one, Execution)]
+        found += [one for job in self.schedules() for one in job.recurrence.live.values()]
+        runs = [self._track(x) for x in dict.fromkeys(found) if x and x.job.queue in MIXED_QUEUES]
+        self._unfinished = {
+            run.id: run
+            for run in runs
+            if not (one := run.execution).finished_ms
+            and state.execution(one.job.id, one.nominal_ms)
+        }
+        for run in runs:
+            self.requests.follow(run)
+            self._follow(run)
+
+    def _track(self, one: Execution) -> Tracked:
+        name = f"{one.job.id}-{one.nominal_ms}"
+        if name not in self.runs:
+            work, parent = name, None
+            if link := one.table and one.table.parent:
+                parent = self.runs[f"{link.job}-{link.nominal_ms}"]
+                work = f"{parent.work}/{link.checkpoint}"
+            elif (step := self.state.workflows.steps_by_job.get(one.job.id)) and _is_root(*step):
+                work = f"workflow {step[0].workflow.id}"
+            self.runs[name] = Tracked(name, one, work, parent)
+            options = {k: v for k, v in msgspec.structs.asdict(one.job.options).items() if v}
+            self.around.log("job", self.runs[name], work, options, self.runs[name].payload)
+        self.runs[name].execution = one
+        return self.runs[name]
+
+    def _follow(self, run: Tracked) -> None:
+        one = run.execution
+        run.was_replayed |= run.ended_ms not in (0, one.finished_ms)
+        if one.token != run.token and one.token in self.state.leased:
+            self._check_lease(run)
+        run.token = one.token
+        if one.finished_ms or one.job.queue != MIXED_QUEUES[0]:
+            run.holds_key = False
+        elif run.started_token == one.token and one.token in self.state.leased:
+            run.holds_key = bool(one.job.options.hold_key and one.job.options.concurrency_key)
+        if one.token > run.failed_token and one.latest.outcome is Outcome.FAILED:
+            run.failed_token = one.token
+            if (error := one.latest.error) and error.error_type not in _EXPECTED_ERRORS:
+                self._violated(f"job_error: {run} has failed with {error}")
+        if one.finished_ms not in (0, run.ended_ms):
+            self.progress += 1
+            self.counts[f"jobs {one.state.name.lower()}"] += 1
+            self.around.log("ended", run)
+            self._check_end(run)
+        run.ended_ms = one.finished_ms
+
+    def _check_lease(self, run: Tracked) -> None:
+        """The jobs of a key do not overlap, and none begins while another holds its key."""
+        job = run.execution.job
+        is_new_work = not (run.token or run.parent) and job.queue == MIXED_QUEUES[0]
+        for other in self._unfinished.values():
+            if other is run or not (its := other.execution).token:
+                continue
+            is_active = its.token in self.state.leased or not (other.was_replayed or other.ended_ms)
+            if run.line and run.line == other.line and is_active:
+                self._violated(f"key_overlap: {run} is leased before {other} has ended")
+            has_key = its.job.options.concurrency_key == job.options.concurrency_key
+            if is_new_work and other.holds_key and has_key and its.job.queue == job.queue:
+                self._violated(f"key_held: {run} begins while {other} holds its key")
+
+    def _check_end(self, run: Tracked) -> None:
+        one, options = run.execution, run.execution.job.options
+        if one.state is ExecutionState.SUCCEEDED and one.job.recurrence is None:
+            number = run.payload["args"]["program"]["number"]
+            self.returned(run.id, msgspec.msgpack.decode(one.result), number)
+        if options.batch and one.job.recurrence is None:
+            self._check_blame(run)
+        if one.missed_deadline:
+            self._check_time_allowed(run, options.deadline_ms)
+        elif one.state is ExecutionState.SKIPPED and not options.expires_ms:
+            self._check_time_allowed(run, options.expires_after_ms)
+
+    def _check_time_allowed(self, run: Tracked, allowed_ms: int) -> None:
+        """A deadline and an expiry count from when the earlier jobs of the key have ended."""
+        one = run.execution
+        for other in self.runs.values() if run.line and one.job.version == 1 else ():
+            its = other.execution
+            is_ahead = other.line == run.line and its.job.id < one.job.id and its.token
+            if is_ahead and not (other.was_replayed or run.was_replayed):
+                had_ms = one.finished_ms - (its.finished_ms or one.finished_ms)
+                if had_ms < allowed_ms:
+                    self._violated(f"job_time: {run} had {had_ms} of {allowed_ms} ms after {other}")
+
+    def _check_blame(self, run: Tracked) -> None:
+        """A good item of a batch dies only of an attempt that it has lost alone."""
+        one, kind = run.execution, run.payload["args"]["program"]["steps"][-1][0]
+        outcomes = [attempt.outcome for attempt in one.attempts]
+        if one.state is ExecutionState.SUCCEEDED and kind in ("die", "fail"):
+            self._violated(f"job_result: {run} has succeeded, although its item fails")
+        if one.state is ExecutionState.DEAD and kind not in ("die", "fail"):
+            was_alone = sum(x in _LOST for x in outcomes) >= 3 or len(outcomes) < one.latest.number
+            if not (was_alone and outcomes[-1] in _LOST):
+                self._violated(f"batch_blame: {run} has died of {[x.name for x in outcomes]}")
+
+    # --- the end -------------------------------------------------------------------------------
+
+    def blocked_keys(self) -> list[Tracked]:
+        """Return the jobs that wait for their turn, although their key has no other job."""
+        keys = Counter(run.entity for run in self.unfinished())
+        alone = [run for run in self.unfinished() if run.entity and keys[run.entity] == 1]
+        return [run for run in alone if run.execution.suspended and not run.token]
+
+    def _sizes(self) -> Iterator[tuple[int, int]]:
+        for queue in MIXED_QUEUES:
+            if queue in self.state.queues:
+                yield self.state.queues[queue].size, self.state.configured[queue].settings.max_bytes
+
+    def is_below_quotas(self) -> bool:
+        """Whether there is a quota of bytes, and no queue has reached its own."""
+        return {size < quota for size, quota in self._sizes() if quota} == {True}
+
+    def describe_unfinished(self) -> str:
+        return f"with sizes and quotas of {list(self._sizes())}, {self.unfinished()} do not end"
+
+    def check_nothing_is_held(self) -> None:
+        """Once all jobs have ended, they hold no key, no place and no byte."""
+        state, durable, jobs = (
+            self.state,
+            self.state.durable,
+            {int(x.job_id) for x in self.runs.values()},
+        )
+        executions = [run.execution for run in self.runs.values()]
+        debounced = [one.job for one in executions if one.job.options.debounce]
+        held = {
+            "idempotency keys": [x for x in ENTITIES if state.keys.find(x, state.log_time_ms)],
+            "concurrency keys": [
+                x
+                for queue in MIXED_QUEUES
+                for x in KEYS
+                if durable.keys.capacity(queue, x, None, 1, 0) != 1
+            ],
+            "debounce keys": [
+                x.id for x in debounced if state._store.debounced.has_line(x.queue, x.options)
+            ],
+            "places": [limit.name for limit in LIMITS if state.limits.leased_of(limit.name)],
+            "bytes": [size for size, _ in self._sizes() if size],
+            "bytes of workflows": [x for x in MIXED_QUEUES if x in state.memory.held],
+            "debts": [queue for queue in MIXED_QUEUES if queue in durable.debts],
+            "overdrafts": [one.job.id for one in durable.holders if one.job.id in jobs],
+            "waits": sorted(jobs.intersection([*durable.waiters, *durable.awaiting])),
+            "versions": [version for version in durable.pinned if version.startswith(APP)],
+        }
+        for kind, found in held.items():
+            if found:
+                self._violated(f"still_held: all jobs have ended, but there are {kind}: {found}")
+
+
+def _is_root(graph: Any, position: int) -> bool:
+    """Whether this is a workflow's first step. A retry runs those after a failure from the top."""
+    return graph.name_of(position).endswith(":root")

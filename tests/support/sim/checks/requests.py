@@ -1,0 +1,65 @@
+"""Checks that a request reaches one job and has one reply, which every asker gets.
+
+A request's value is unique, and is also its id.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from support.sim.mixed.programs import REQUEST
+
+if TYPE_CHECKING:
+    from support.sim.checks.mixed import MixedChecker, Tracked
+
+
+class RequestsChecker:
+    """Follows the inboxes and replies of the mixed jobs."""
+
+    def __init__(self, jobs: MixedChecker) -> None:
+        self._jobs, self._violated = jobs, jobs.around.violated
+        self._recipients: dict[str, str] = {}
+        self._replies: defaultdict[str, set[str]] = defaultdict(set)
+        self._latest: dict[tuple[str, str], str] = {}
+        """By execution and request: its reply."""
+
+    def follow(self, run: Tracked) -> None:
+        """Note the requests and replies that an execution has after an entry."""
+        if (table := run.execution.table) is None:
+            return
+        held = [one.id for one in table.messages if one.name == REQUEST]
+        held += [one.message_id for one in table.checkpoints.values() if one.message == REQUEST]
+        for value in filter(None, held):
+            first = self._recipients.setdefault(value, run.job_id)
+            if first != run.job_id and run.entity and not self._forgets():
+                self._violated(f"request_twice: {value} has reached {first} and {run.job_id}")
+        for value, stored in table.replies():
+            self._replies[value].add(reply := msgspec.msgpack.decode(stored.value))
+            if self._latest.setdefault((run.id, value), reply) != reply and not run.is_rewound:
+                self._violated(f"request_twice: {value} has the replies {self._replies[value]}")
+        if table.is_closed and table.unread:
+            self._violated(f"request_lost: {run.id} has closed its inbox on {table.messages}")
+
+    def _forgets(self) -> bool:
+        """Whether a repeat may have come after both its receipt and its job were gone."""
+        return self._jobs.around.history.repeats_a_forgotten_id
+
+    def has_reply(self, execution_id: str, value: str) -> bool:
+        return (execution_id, value) in self._latest
+
+    def acknowledged(self, value: str) -> None:
+        if value not in self._recipients:
+            self._violated(f"request_lost: {value} was acknowledged, and has reached no job")
+
+    def got_reply(self, value: str, reply: str) -> None:
+        self._jobs.counts["replies"] += 1
+        if reply not in self._replies[value]:
+            self._violated(f"request_reply: the asker of {value} got {reply!r}")
+
+    def got_no_reply(self, execution_id: str, value: str, status: str) -> None:
+        """A replayed dead letter may still reply after its asker was told that it has not."""
+        if self.has_reply(execution_id, value) and not self._jobs.runs[execution_id].was_replayed:
+            self._violated(f"request_reply: {execution_id} replied to {value}, which is {status}")

@@ -1,0 +1,254 @@
+"""Runs jobs with any options on real workers, while an operator does anything to any of them.
+
+Once the faults stop, the client causes all that a job may rightly wait for: it resumes what is
+paused, sends the awaited messages, and ends the delays of a day. It lifts no quota and no limit.
+Every job must then end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any
+from unittest import mock
+
+from support.sim.checks.mixed import MixedChecker, Tracked
+from support.sim.checks.starts import StartsChecker
+from support.sim.clients.base import MIXED_QUEUES, Environment
+from support.sim.clients.real_client import TEMPORARY, real_client, urls_of
+from support.sim.clients.tasks import WorkerHost
+from support.sim.loop import Process
+from support.sim.mixed.actions import ACTIONS, SUBMITS, Operator
+from support.sim.mixed.draws import APP, DAY_MS, LIMITS, RATE, TAG, VERSIONS, Program, draw_mix
+from support.sim.mixed.programs import SIGNAL, STEPS, make_app
+from support.sim.node import Place
+from timeball.client import Client, Worker, messages
+from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
+from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+
+STALL_S = 30.0
+"""Once faults have ended, some job must get further within this time."""
+MAX_UNFINISHED = 16
+"""Submits wait while there are more jobs, so that the run settles soon."""
+_REFUSALS = (*TEMPORARY, Conflict, KeyReused, NotFound)
+
+
+class MixedWorkload:
+    """The mixed jobs of one simulation, their workers and their client."""
+
+    name = "mixed"
+    world = None
+
+    def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
+        self.around, self.urls = around, urls_of(places)
+        self.rng = random.Random(f"{seed}/mixed")
+        self.mix = draw_mix(self.rng, STEPS, SUBMITS, ACTIONS)
+        self.ended = asyncio.Event()
+        self.checker = MixedChecker(around)
+        self.starts = StartsChecker(around, self.checker)
+        self._calls: set[object] = set()
+        self._requests = 0
+        self.workflows: list[str] = []
+        self.is_stuck = False
+        self.unplannable: set[str] = set()
+        """The schedules whose times the leader cannot compute, as if it lacked their time zone."""
+
+    def patches(self) -> AbstractContextManager[object]:
+        def plan_or_fail(job: Job, *arguments: Any, **named: Any) -> Any:
+            if str(job.id) in self.unplannable:
+                raise LookupError("simulated: unknown time zone")
+            return plan(job, *arguments, **named)
+
+        plan = catchup.plan
+        return mock.patch.object(catchup, "plan", plan_or_fail)
+
+    def start(self) -> list[MixedWorkload | WorkerHost]:
+        """Return the clients that must end before the final checks."""
+        self._process = process = Process(self.around.loop, self.name)
+        place = self.urls, self.name, process, self.rng
+        self.client = real_client(self.around, *place, timeout_ms=3_000)
+        self.hosts = [_Host(self, version) for version in VERSIONS]
+        process.start(self._run())
+        return [self, *self.hosts]
+
+    # --- draws ---------------------------------------------------------------------------------
+
+    def draw(
+        self, rng: random.Random, without: Iterable[str] = (), depth: int = 0
+    ) -> tuple[Any, Program]:
+        """Return a task with options, and its argument."""
+        options = self.mix.job_options(rng, without)
+        task = self.hosts[0].app.tasks["batched" if "batch" in options else "single"]
+        return task.with_options(**options), self.mix.program(rng, depth)
+
+    def choose(self, suits: Callable[[Execution], object]) -> Tracked:
+        """Return an execution: usually a recent one that suits the caller."""
+        runs, rng = list(self.checker.runs.values()), self.rng
+        suited = [run for run in runs if suits(run.execution)] if rng.random() < 0.9 else []
+        return rng.choice(suited[-rng.choice([2, 20]) :] or runs)
+
+    def new_request(self) -> str:
+        """Return the value of a request, which is also its id."""
+        self._requests += 1
+        return f"m{self._requests}"
+
+    # --- while the faults last -----------------------------------------------------------------
+
+    def reached(self, execution_id: str, position: int, kind: str) -> None:
+        """A job begins a step, which sometimes makes the operator act on it."""
+        is_new = self.checker.reached(execution_id, position, kind)
+        if is_new and self.mix.actions and not self.around.honest and self.rng.random() < 0.1:
+            self._act(Operator(self, self.checker.runs[execution_id]))
+
+    async def _run(self) -> None:
+        around, rng, mix = self.around, self.rng, self.mix
+        if await self._configure():
+            around.batch_rng = random.Random(rng.random())
+            operator = Operator(self)
+            while around.true_ms() < around.ends_ms:
+                if rng.random() < 0.5 and len(self.checker.unfinished()) < MAX_UNFINISHED:
+                    self._begin(object(), partial(SUBMITS[rng.choice(mix.submits)], operator))
+                elif self.checker.runs and mix.actions:
+                    self._act(operator)
+                await asyncio.sleep(rng.expovariate(2 / mix.pause_s))
+            self._retry_failures()
+            if await self._drain():
+                self.checker.check_nothing_is_held()
+            else:
+                await self._report_stall()
+                self.is_stuck = True
+        self.ended.set()
+
+    async def _configure(self) -> bool:
+        """Return whether the queues and limits were set before the end of the faults."""
+        update = partial(self.client.update_queue, max_concurrency_per_key=1)
+        quotas = {"max_bytes": self.mix.max_bytes, "max_pending": self.mix.max_pending}
+        while not self.around.honest:
+            await asyncio.sleep(0.3)
+            if self.checker.state.level < SUPPORTED_LEVEL:
+                continue
+            with suppress(*TEMPORARY):
+                await self.client.declare_queues(messages.QueueDeclarations(limits=LIMITS))
+                await update(MIXED_QUEUES[0], **quotas)
+                await update(MIXED_QUEUES[1], rate_limit=RATE)
+                if all(limit.name in self.checker.state.limits.definitions for limit in LIMITS):
+                    return True
+        return False
+
+    def _act(self, operator: Operator) -> None:
+        async def act() -> None:
+            with suppress(InvalidRequest):  # it does not suit the job
+                await ACTIONS[name](operator)
+                self.checker.counts[f"action {name}"] += 1
+
+        self.around.log("action", name := self.rng.choice(self.mix.actions))
+        self._begin(object(), act)
+
+    def _begin(self, key: object, call: Callable[[], Awaitable[object]]) -> None:
+        """Make a call in the background, unless one with this key is in flight."""
+
+        async def run() -> None:
+            try:
+                with suppress(*_REFUSALS):
+                    await call()
+            finally:
+                self._calls.remove(key)
+
+        if key not in self._calls:
+            self._calls.add(key)
+            self._process.start(run())
+
+    # --- afterwards ----------------------------------------------------------------------------
+
+    def _retry_failures(self) -> None:
+        """Do what an operator does after an incident."""
+        runs = [run for run in self.checker.runs.values() if run.parent is None]
+        if dead := [run.id for run in runs if run.execution.state is ExecutionState.DEAD]:
+            self._begin(object(), partial(self.client.replay, dead[-6:]))
+        for workflow_id in self.workflows[-3:]:
+            self._begin(object(), partial(self.client.retry_workflow, workflow_id))
+
+    async def _report_stall(self) -> None:
+        checker, violated = self.checker, self.around.violated
+        stuck, is_below_quota = checker.describe_unfinished(), checker.is_below_quotas()
+        if blocked := checker.blocked_keys():
+            violated(f"blocked_key: {blocked} wait for a job that has ended")
+            return
+        progress = checker.progress
+        for queue in MIXED_QUEUES:  # only to name the cause
+            with suppress(*TEMPORARY):
+                await self.client.update_queue(queue, max_bytes=None, max_pending=None)
+        rule = "deadlock_below_quota" if is_below_quota else "deadlock_at_quota"
+        await self._drain()
+        violated(f"{rule if checker.progress > progress else 'job_stuck'}: {stuck}")
+
+    async def _drain(self) -> bool:
+        """Return whether all jobs end."""
+        around, checker = self.around, self.checker
+        progress, since_s = -1, around.loop.time()
+        while around.loop.time() - since_s < STALL_S:
+            for call in (*self._resumptions(), *self._awaited_events()):
+                self._begin((call.func, call.args, *call.keywords.values()), call)
+            if around.is_calm and not (self._calls or checker.has_work()):
+                return True
+            if checker.progress != progress:
+                progress, since_s = checker.progress, around.loop.time()
+            await asyncio.sleep(0.4)
+        return False
+
+    def _resumptions(self) -> Iterator[partial[Any]]:
+        """A request without a response may take effect late, so the state says what is paused."""
+        client, state = self.client, self.checker.state
+        for queue in MIXED_QUEUES:
+            if queue in state.configured and state.configured[queue].settings.state != "active":
+                yield partial(client.resume_queue, queue)
+        for version in state.draining_versions:
+            if version.startswith(APP):
+                yield partial(client.resume_version, version)
+        for name in (limit.name for limit in LIMITS):
+            if state.limits.definitions[name].override.paused:
+                yield partial(client.resume_limit, name)
+            for key, override in state.limits.overrides.get(name, {}).items():
+                if override.paused:
+                    yield partial(client.resume_limit, name, key=key)
+        for job in self.checker.schedules():
+            if not job.recurrence.live:
+                yield partial(client.cancel, str(job.id))
+            elif not job.recurrence.paused_ms:
+                yield partial(client.pause_job, str(job.id))
+
+    def _awaited_events(self) -> Iterator[partial[Any]]:
+        client, far_ms = self.client, self.around.true_ms() + DAY_MS // 2
+        for run in self.checker.unfinished():
+            execution = run.execution
+            if execution.is_paused:
+                yield partial(client.resume_execution, run.id)
+            if execution.due_ms > far_ms and not execution.suspended:
+                yield partial(client.update_job, run.job_id, schedule=messages.After(0))
+            for wait in run.pending_waits():
+                if wait.message == SIGNAL and not wait.until_ms:
+                    yield partial(client.send_message, run.id, SIGNAL)
+                elif wait.until_ms > far_ms:
+                    yield partial(client.end_sleep, run.id, wait.name)
+
+
+class _Host(WorkerHost):
+    """Keeps a worker of one version running, for both queues."""
+
+    def __init__(self, workload: MixedWorkload, version: str) -> None:
+        self.app = make_app(version, workload)
+        super().__init__(workload, f"mixed-worker{version}")
+
+    @property
+    def worker_name(self) -> str:
+        return self._worker.name
+
+    def _new_worker(self, client: Client, name: str) -> Worker:
+        self._workload.starts.watch(client, self._process)
+        tasks = [x.with_options(queue=y) for x in self.app.tasks.values() for y in MIXED_QUEUES]
+        return Worker(client, tasks=tasks, name=name, tags=[TAG], **self._options)
