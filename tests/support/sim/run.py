@@ -613,5 +613,6 @@ def _run(run: Simulation) -> Outcome:
     relays = simulated_relays(run.loop)
     store = run.stored.store.patches()
     writes = scaled_writes(run.plan.limits.archive_buffer_bytes)
-    with host, relays, workers, store, writes, run.mixed.patches():
+    mixed = run.mixed.patches() if run.plan.mixed else contextlib.nullcontext()
+    with host, relays, workers, store, writes, mixed:
         return run.run()

@@ -91,8 +91,10 @@ class Tracked:
             for x in self.pending_waits()
         ]
         state = "IDLE" if one.is_idle else "SUSPENDED" if one.suspended else one.state.name
-        key = options.concurrency_key + " held" * bool(options.hold_key)
-        return f"<{self.id} {one.job.queue} {state} {one.reason} {self.entity} key={key} {waits}>"
+        key = options.concurrency_key and f"key={options.concurrency_key}/{options.hold_key}"
+        flags = [x for x in ("holds_key", "overdraws") if getattr(one.table, x, False)]
+        facts = [self.id, one.job.queue, state, one.reason, self.entity, key, *flags, waits]
+        return f"<{' '.join(map(str, filter(None, facts)))}>"
 
 
 class MixedChecker:

@@ -9,6 +9,7 @@ from typing import Any
 from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
+from timeball.cluster.state.schema.durable import FOREVER_MS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
 MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
@@ -71,7 +72,7 @@ def _ignores_pause_or_deadline(state: StateMachine, index: int, run: Execution) 
         yield f"paused_run: {run.job.id} is leased although it is paused"
     at_ms = ((table and table.deadline_from_ms) or run.nominal_ms) + duration_ms
     is_limited = duration_ms > 0 and not (run.cancel_requested or run.finished_ms)
-    is_limited = is_limited and not (run.suspended and not run.token)  # it has a predecessor
+    is_limited = is_limited and at_ms < FOREVER_MS  # or else it waits for its turn
     if is_limited and is_new_lease and at_ms <= now_ms:
         yield f"job_deadline: {run.job.id} is leased {now_ms - at_ms} ms after its deadline"
     if state.deadlines.times.get(run) != (at_ms if is_limited else None):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -27,6 +27,7 @@ from support.sim.mixed.programs import SIGNAL, STEPS, make_app
 from support.sim.node import Place
 from timeball.client import Client, Worker, messages
 from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound
+from timeball.cluster.dispatch import last_resort
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -58,14 +59,19 @@ class MixedWorkload:
         self.unplannable: set[str] = set()
         """The schedules whose times the leader cannot compute, as if it lacked their time zone."""
 
-    def patches(self) -> AbstractContextManager[object]:
+    @contextmanager
+    def patches(self) -> Iterator[None]:
+        """Let planning fail, and scale the intervals of a stalled queue down to a run's length."""
+
         def plan_or_fail(job: Job, *arguments: Any, **named: Any) -> Any:
             if str(job.id) in self.unplannable:
                 raise LookupError("simulated: unknown time zone")
             return plan(job, *arguments, **named)
 
         plan = catchup.plan
-        return mock.patch.object(catchup, "plan", plan_or_fail)
+        intervals = mock.patch.multiple(last_resort, _MIN_INTERVAL_MS=1_000, _WORKING_FACTOR=2)
+        with mock.patch.object(catchup, "plan", plan_or_fail), intervals:
+            yield
 
     def start(self) -> list[MixedWorkload | WorkerHost]:
         """Return the clients that must end before the final checks."""
