@@ -26,7 +26,7 @@ from timeball.client import (
     Workflow,
     current_execution,
 )
-from timeball.client.errors import Conflict, NotFound
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
     from support.sim.mixed.workload import MixedWorkload
@@ -193,8 +193,8 @@ class Interpreter:
             reply = await self._run.ask(name, other, REQUEST, value, str, message_id=value)
         except RequestFailed as error:
             self._checker.requests.got_no_reply(other, value, error.status)
-        except (Conflict, NotFound, TimeoutError):  # it has ended, or waits for this job
-            pass
+        except (Conflict, InvalidRequest, NotFound, TimeoutError):
+            pass  # it has ended, runs a workflow, or waits for this job
         else:
             self._checker.requests.got_reply(value, reply)
 
