@@ -29,7 +29,7 @@ log = logging.getLogger("timeball.worker")
 INTERVAL_S = 15
 FIRST_RETRY_S = 1
 
-_APPLY = "to apply it now, run `timeball deploy apply MODULE`"
+_APPLY = "unless it is draining, `timeball deploy apply MODULE` applies it now"
 _REMEDIES = {
     "superseded": _APPLY,
     "ended": "to create it again, run `timeball deploy apply MODULE --reset NAME`",

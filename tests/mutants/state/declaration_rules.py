@@ -79,7 +79,10 @@ RULES = (
         "client/cli/declarations.py::Deploy._send_schedules",
         " if job.name in forced",
         "",
-        ["test_deploy_keeps_cancellations_and_edits_unless_they_are_reset"],
+        [
+            "test_deploy_keeps_cancellations_and_edits_unless_they_are_reset",
+            "test_deploy_does_not_restart_a_finished_schedule",
+        ],
     ),
     Mutant(
         "declared-job-ignores-changed-argument",

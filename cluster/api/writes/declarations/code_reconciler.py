@@ -142,7 +142,7 @@ class CodeReconciler:
             raise InvalidRequest.at(f"{prefix}tags", detail)
         definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
         former = None if job is None else job.timetable
-        app = declared.module.rpartition("/")[0][:MAX_QUEUE_CHARS]  # see `app_module`
+        app = app_of_module(declared.module)[:MAX_QUEUE_CHARS]
         parsed = self._reconciler.parser.build(definition, prefix, former, app)
         new = parsed.job
         assert new.timetable is not None
