@@ -309,6 +309,8 @@ class Fuzzed:
                     user["queue"] = "stored"
             if "versions" in case.body:
                 case.body["versions"] = ["declaring@1"]
+            if case.path == "/v1/declarations/check":
+                case.body = {"queues": {"limits": [{"name": "checked", "app": "aim"}]}}
             if case.path == "/v1/tasks":
                 for task in case.body["tasks"]:
                     task["queue"] = "declared"
