@@ -68,6 +68,17 @@ class LazyGroup(click.Group):
             self.add_command(_built_in(name))
         return super().get_command(ctx, cmd_name)
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Also check the command's arguments for repeated options."""
+        from timeball.client.cli.options.repeats import check_repeats
+
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            check_repeats(command, rest)
+        return name, command, rest
+
 
 def _built_in(name: str) -> click.Command:
     command: click.Command = getattr(import_module(f"{__package__}.{_BUILT_IN[name]}"), name)

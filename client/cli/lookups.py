@@ -1,9 +1,9 @@
-"""Asks the cluster what a name on the command line stands for: a job, or a task."""
+"""Asks the cluster what a name on the command line stands for: a job, task, queue or limit."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,9 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import combined, option
-from timeball.client.errors import TimeballError
+from timeball.client.errors import NotFound, TimeballError
+from timeball.client.messages import MAX_BATCH, LimitView, QueueDetails
+from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
 job_selector = combined(
@@ -66,3 +68,53 @@ def warn_of_short_tasks(cli: CliContext, tasks: Sequence[str | None]) -> None:
 
     if any(tasks):
         cli.call(warn)
+
+
+def warn_of_unused_queue(cli: CliContext, name: str, view: QueueDetails | None = None) -> None:
+    """Warn if a queue looks like a misspelling. Any name is valid, so no request fails for it."""
+
+    def is_used(queue: QueueDetails) -> bool:
+        return bool(queue.scheduled or queue.leased or queue.dead or queue.waiting_claims)
+
+    async def warn(client: Client) -> None:
+        with suppress(TimeballError):
+            queues = [each async for each in client.queues(page_size=MAX_BATCH)]
+            known = {each.name for each in queues if is_used(each) or each.declared_by}
+            _suggest("queue", name, known | {*(await client.names(limit=100)).queues})
+
+    if view is None or not is_used(view):
+        cli.call(warn)
+
+
+async def checking_limit_name(
+    client: Client, name: str, request: Awaitable[LimitView]
+) -> LimitView:
+    """Return the response about a limit, and warn if its name or key looks like a misspelling."""
+    try:
+        view = await request
+    except NotFound:
+        await _suggest_limit(client, name)
+        raise
+    if not _is_in_use(view):
+        if not view.declared_by:
+            await _suggest_limit(client, name)
+        if view.key:
+            with suppress(TimeballError):
+                busiest = client.limit_keys(name)
+                _suggest("key", view.key, [x.key async for x in busiest if x.key and _is_in_use(x)])
+    return view
+
+
+def _is_in_use(view: LimitView) -> bool:
+    return bool(view.waiting or view.running or view.used)
+
+
+async def _suggest_limit(client: Client, name: str) -> None:
+    with suppress(TimeballError):
+        limits = client.limits(page_size=MAX_BATCH)
+        _suggest("limit", name, [x.name async for x in limits if x.name != name or _is_in_use(x)])
+
+
+def _suggest(kind: str, name: str, known: Collection[str]) -> None:
+    if name not in known and (hint := suggestion(name, known)):
+        output.warn(f"no job uses {kind} {name!r} now{hint}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
@@ -20,7 +21,7 @@ from timeball.client.messages import (
     QueueSettings,
     RateLimit,
 )
-from timeball.client.messages.validation import validated
+from timeball.client.messages.validation import suggestion, validated
 from timeball.client.tasks.named_limits import is_reload
 
 if TYPE_CHECKING:
@@ -118,6 +119,7 @@ def queue_declarations(
     apps = _apps_of(tasks, modules)
     used = {task.queue for task in tasks}
     declared = [each for app in apps for each, _ in app._queues.values()]
+    _warn_of_misspelled(declared, used | {x.queue for app in apps for x in app.tasks.values()})
     declared = [each for each in declared if each.queue in used or not only_used]
     others = sorted(used - {each.queue for each in declared}) if apps else []
     limits = _declared_limits(tasks, apps)
@@ -128,6 +130,18 @@ def queue_declarations(
         limits=limits if limits or not only_used else msgspec.UNSET,
         versions=declaring_versions(tasks, modules),
     )
+
+
+def _warn_of_misspelled(declared: list[DeclaredQueue], used: set[str]) -> None:
+    unlimited = sorted(used - {each.queue for each in declared})
+    for each in declared:
+        if each.queue not in used and (hint := suggestion(each.queue, unlimited)):
+            logging.getLogger("timeball.worker").warning(
+                "app %r declares queue %r, which none of its tasks uses%s",
+                each.app,
+                each.queue,
+                hint,
+            )
 
 
 def _declared_limits(tasks: Sequence[Task[..., Any]], apps: list[Any]) -> tuple[DeclaredLimit, ...]:

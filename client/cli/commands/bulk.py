@@ -8,7 +8,7 @@ import click
 
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, require_utf8, with_client, with_reading_client
-from timeball.client.cli.lookups import warn_of_short_tasks
+from timeball.client.cli.lookups import warn_of_short_tasks, warn_of_unused_queue
 from timeball.client.cli.options import (
     combined,
     execution_filters,
@@ -171,6 +171,7 @@ def move(cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: set[
 @with_client
 def empty(cli: CliContext, /, name: str, flags: set[str]) -> None:
     """Cancel everything that waits in a queue. Running jobs, schedules and dead letters stay."""
+    warn_of_unused_queue(cli, name)
     run_bulk(cli, "empty", {"queue": name}, flags)
 
 

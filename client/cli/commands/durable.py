@@ -17,6 +17,7 @@ import msgspec
 
 from timeball.client.cli.options import duration_option, flag, option, repeatable
 from timeball.client.cli.options.documents import read_assignment, read_json
+from timeball.client.cli.options.repeats import by_name
 from timeball.client.cli.options.retry import apply_retry_options, retry_options
 from timeball.client.cli.options.types import DURATION
 from timeball.client.durable.methods import script_channel as channel
@@ -138,7 +139,10 @@ def call(
     if payload is not None if task else arguments:
         raise click.UsageError("give either --task with its --arg options, or --payload")
     if task:
-        data = {"task": task, "args": dict(read_assignment(one, "--arg") for one in arguments)}
+        data = {
+            "task": task,
+            "args": by_name("--arg", (read_assignment(one, "--arg") for one in arguments)),
+        }
     else:
         data = read_json("null" if payload is None else payload, "--payload")
     retry = apply_retry_options(Retry(), retry_changes)

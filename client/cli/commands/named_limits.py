@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any
 
@@ -11,6 +12,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
+from timeball.client.cli.lookups import checking_limit_name
 from timeball.client.cli.options import flag, option, option_group, yes_option
 from timeball.client.cli.options.rates import CONCURRENCY, format_rate, rate_options
 from timeball.client.cli.options.types import Parsed, parse_duration
@@ -40,7 +42,7 @@ def list_limits(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 @with_reading_client
 def show(cli: CliContext, /, name: str, key: dict[str, Any], **read_options: Any) -> None:
     """Show the allowance and the use of a limit, or of one key."""
-    cli.run(lambda client: client.limit(name, **key, **read_options), _format_details)
+    _run(cli, name, lambda client: client.limit(name, **key, **read_options))
 
 
 @limits.command()
@@ -76,7 +78,7 @@ def set_allowance(
         rate["max_concurrency"] = max_concurrency or None
     if not rate:
         raise click.UsageError("nothing to set: specify --max-concurrency or --rate")
-    cli.run(lambda client: client.set_limit(name, **key, **rate), _format_details)
+    _run(cli, name, lambda client: client.set_limit(name, **key, **rate))
 
 
 def _add_change(verb: str, text: str) -> None:
@@ -85,7 +87,7 @@ def _add_change(verb: str, text: str) -> None:
     @_key
     @with_client
     def change(cli: CliContext, /, name: str, key: dict[str, Any]) -> None:
-        cli.run(lambda client: getattr(client, f"{verb}_limit")(name, **key), _format_details)
+        _run(cli, name, lambda client: getattr(client, f"{verb}_limit")(name, **key))
 
 
 _add_change("clear", "Undo `set`: a key follows its limit again, and a limit its declaration.")
@@ -104,7 +106,7 @@ def _parse_until(text: str) -> int | datetime:
 @with_client
 def hold(cli: CliContext, /, name: str, until: int | datetime, key: dict[str, Any]) -> None:
     """Start nothing that uses a limit or a key for a duration such as 10m, or until a timestamp."""
-    cli.run(lambda client: client.hold_limit(name, until, **key), _format_details)
+    _run(cli, name, lambda client: client.hold_limit(name, until, **key))
 
 
 @limits.command()
@@ -123,6 +125,14 @@ def _state(view: LimitView) -> str:
         return "undeclared"
     held = view.held_until_at and f"held until {view.held_until_at}"
     return "paused" if view.paused else held or "active"
+
+
+def _run(
+    cli: CliContext, name: str, request: Callable[[Client], Awaitable[LimitView]]
+) -> LimitView:
+    return cli.run(
+        lambda client: checking_limit_name(client, name, request(client)), _format_details
+    )
 
 
 def _format_details(view: LimitView) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import click
@@ -11,6 +12,7 @@ from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.health import queue_state
+from timeball.client.cli.lookups import warn_of_unused_queue
 from timeball.client.cli.options import only_given, option
 from timeball.client.cli.options.rates import CONCURRENCY, format_rate, or_none, rate_options
 from timeball.client.cli.options.types import DURATION, SIZE, format_duration
@@ -35,7 +37,7 @@ def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 @with_reading_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show a queue's settings and execution counts."""
-    cli.run(lambda client: client.queue(name, **read_options), _format_details)
+    _run(cli, name, lambda client: client.queue(name, **read_options))
 
 
 _if_version = option(
@@ -51,7 +53,7 @@ _if_version = option(
 @with_client
 def pause(cli: CliContext, name: str, if_version: int | None) -> None:
     """Stop delivering jobs. The queue still accepts new jobs, and running jobs continue."""
-    cli.run(lambda client: client.pause_queue(name, if_version=if_version), _format_details)
+    _run(cli, name, lambda client: client.pause_queue(name, if_version=if_version))
 
 
 @queue.command()
@@ -60,7 +62,7 @@ def pause(cli: CliContext, name: str, if_version: int | None) -> None:
 @with_client
 def drain(cli: CliContext, name: str, if_version: int | None) -> None:
     """Reject new jobs, and keep delivering the existing ones."""
-    cli.run(lambda client: client.drain_queue(name, if_version=if_version), _format_details)
+    _run(cli, name, lambda client: client.drain_queue(name, if_version=if_version))
 
 
 @queue.command()
@@ -69,7 +71,7 @@ def drain(cli: CliContext, name: str, if_version: int | None) -> None:
 @with_client
 def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     """Make a paused or draining queue accept and deliver jobs again. Limits are unchanged."""
-    cli.run(lambda client: client.resume_queue(name, if_version=if_version), _format_details)
+    _run(cli, name, lambda client: client.resume_queue(name, if_version=if_version))
 
 
 @queue.command("set")
@@ -130,9 +132,7 @@ def set_limits(
             "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "
             "--max-pending, --max-size, --archive-keep or --archive-max-size"
         )
-    cli.run(
-        lambda client: client.update_queue(name, if_version=if_version, **given), _format_details
-    )
+    _run(cli, name, lambda client: client.update_queue(name, if_version=if_version, **given))
 
 
 @queue.command("clear-limits")
@@ -144,12 +144,16 @@ def clear_limits(cli: CliContext, name: str, if_version: int | None) -> None:
 
     Quotas and archive limits that no code declares are unchanged.
     """
-    cli.run(lambda client: client.clear_queue_limits(name, if_version=if_version), _format_details)
+    _run(cli, name, lambda client: client.clear_queue_limits(name, if_version=if_version))
 
 
 def _unserved(view: QueueDetails) -> list[str]:
     tasks = {f"task {task}": count for task, count in (view.waiting_for_worker or {}).items()}
     return [f"{what} ({count})" for what, count in {**tasks, **view.declined}.items()]
+
+
+def _run(cli: CliContext, name: str, request: Callable[[Client], Awaitable[QueueDetails]]) -> None:
+    warn_of_unused_queue(cli, name, cli.run(request, _format_details))
 
 
 def _format_details(view: QueueDetails) -> str:

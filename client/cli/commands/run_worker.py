@@ -25,6 +25,7 @@ from timeball.client.cli.options import (
     repeatable,
 )
 from timeball.client.cli.options.documents import read_text
+from timeball.client.cli.options.repeats import by_name
 from timeball.client.cli.options.types import SIZE, Parsed
 from timeball.client.handlers import Handler
 from timeball.client.handlers.attempt_output import KeepLogs
@@ -110,7 +111,7 @@ _TASK_OPTIONS = (
 @click.argument("modules", nargs=-1, metavar="[MODULE]...")
 @repeatable(
     "--queue",
-    "Queue to claim jobs from. Repeatable with modules. [default: the queues of all tasks; "
+    "Queue to claim jobs from. Repeatable. [default: the queues of all tasks; "
     "'default' with --exec and --http]",
     to="queues",
 )
@@ -249,7 +250,7 @@ def start_worker(
             "specify modules with tasks or --allow-commands, or exactly one of --exec COMMAND and"
             " --http URL"
         )
-    given, slots = only_given(options), dict(concurrency)
+    given, slots = only_given(options), by_name("--concurrency", concurrency)
     shared: dict[str, Any] = {"lease_ms": lease_ms, "name": name, "tags": tags}
     tasks: list[Source] = [*modules]
     if allow_commands:
@@ -264,20 +265,21 @@ def start_worker(
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
     _reject_options(given, "requires a module with tasks", *flags_of(_TASK_OPTIONS))
-    queue = queues[-1] if queues else "default"
-    if slots.keys() - {queue, ALL_QUEUES}:
-        raise click.BadParameter(f"this worker serves only {queue!r}", param_hint="--concurrency")
-    shared["concurrency"] = slots.get(queue, slots.get(ALL_QUEUES, RUNNER_CONCURRENCY))
+    default = slots.pop(ALL_QUEUES, RUNNER_CONCURRENCY)
+    served = {queue: slots.get(queue, default) for queue in queues or ["default"]}
+    if slots.keys() - served:
+        names = ", ".join(map(repr, served))
+        raise click.BadParameter(f"this worker serves only {names}", param_hint="--concurrency")
     _configure_logging(log_format, quiet)
     if command is not None:
         runner: CommandRunner | WebhookRunner = _command_runner(command, connection, given)
     else:
         assert target is not None
-        runner = _webhook_runner(target, shared["concurrency"], given)
+        runner = _webhook_runner(target, sum(served.values()), given)
     reap_orphans()
     with exit_on_error(WorkerStartError), ExitStack() as stack:
         probe = _serve_health(health, stack) if health else None
-        asyncio.run(_work(connection, queue, runner, probe, drain_ms, until_empty, shared))
+        asyncio.run(_work(connection, served, runner, probe, drain_ms, until_empty, shared))
 
 
 def _serve_health(address: str, stack: ExitStack) -> Probe:
@@ -313,7 +315,7 @@ def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:
 
 async def _work(
     connection: ConnectionSettings,
-    queue: str,
+    served: dict[str, int],
     runner: CommandRunner | WebhookRunner,
     probe: Probe | None,
     drain_ms: int,
@@ -324,9 +326,11 @@ async def _work(
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
     async with Client(connection) as client, entered as handler:
-        _log.info("working on queue %r, %d at a time", queue, settings["concurrency"])
         # A command or a request cannot crash the worker.
-        worker = HostedWorker(client, queue, handler, isolate_crashes=False, **settings)
+        worker = HostedWorker(client, isolate_crashes=False, **settings)
+        for queue, concurrency in served.items():
+            _log.info("working on queue %r, %d at a time", queue, concurrency)
+            worker.serve(queue, handler, concurrency=concurrency)
         worker.observe(probe)
         worker.until_empty = until_empty
         await worker.run(grace_ms=drain_ms)

@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from timeball.client.api.connection import resolve
 from timeball.client.cli.commands.run_worker import start_worker, worker
+from timeball.client.cli.options.repeats import last_value
 from timeball.client.runtime.django_project import InstalledApps, worker_backend
 
 if TYPE_CHECKING:
@@ -38,8 +39,7 @@ class Command(BaseCommand):
             _, text = option.get_help_record(context) or ("", "")
             form: dict[str, Any] = {"action": "store_true"}
             if not option.is_flag:
-                action = "append" if option.multiple else "store"
-                form = {"action": action, "metavar": option.make_metavar(context).strip("[]")}
+                form = {"action": "append", "metavar": option.make_metavar(context).strip("[]")}
             add(*option.opts, dest=option.name, default=None, help=text.replace("%", "%%"), **form)
 
     def handle(self, *_: Any, **options: Any) -> None:
@@ -96,4 +96,6 @@ def _convert(option: click.Option, value: Any, context: click.Context) -> Any:
     """Check a value from the command line, or from `call_command`."""
     if option.multiple and not isinstance(value, list | tuple):
         value = [value]
+    elif not option.multiple and isinstance(value, list):
+        value = last_value(option.opts[0], value)
     return option.type_cast_value(context, value)

@@ -1,0 +1,68 @@
+"""Misspelled names and repeated options, against a node in virtual time."""
+
+import asyncio
+
+import pytest
+
+from support.commands_on_files import timeball
+from timeball.client import App, Worker
+from timeball.client.messages import LimitUse
+from timeball.client.testing import VirtualCluster
+
+
+def run(words, code=0):
+    return timeball(*words.split(), "--url", "http://127.0.0.1:1", code=code)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["pause", "drain", "resume", "show", "clear-limits", "empty --yes", "set --max-concurrency 1"],
+)
+def test_misspelled_queue_names_the_likely_one_each_time(cluster, command):
+    cluster.client().create(queue="mail")
+    cluster.client().create(queue="bulk-mail")
+    for _ in range(2):
+        assert "did you mean 'mail'?" in run(f"queue {command} mails")
+    assert "did you mean" not in run(f"queue {command} mail")
+
+
+def test_misspelled_limit_or_key_names_the_likely_one(cluster):
+    assert "did you mean" not in run("limits set tenant --max-concurrency 1")
+    assert "did you mean 'tenant'?" in run("limits pause tenat", code=1)
+    cluster.client().create(limits=[LimitUse("tenant", "acme")])
+    cluster.client().claim(worker="w")
+    for _ in range(2):
+        assert "did you mean 'tenant'?" in run("limits set tenants --max-concurrency 1")
+        assert "did you mean 'acme'?" in run("limits pause tenant --key acne")
+    assert "did you mean" not in run("limits pause tenant --key acme")
+
+
+@pytest.mark.parametrize(("declared", "warns"), [(["mails"], True), (["mails", "mail"], False)])
+async def test_worker_warns_of_a_misspelled_declared_queue(caplog, declared, warns):
+    app = App("shop", queue="mail")
+    app.task(name="send")(lambda: None)
+    for name in declared:
+        app.queue(name, max_concurrency=1)
+    async with VirtualCluster() as cluster, Worker(cluster.client(), tasks=app):
+        await asyncio.sleep(100)
+    assert caplog.text.count("did you mean 'mail'?") == warns
+
+
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize(
+    ("words", "code", "expected"),
+    [
+        ("job list --queue a --queue b", 2, "--queue takes one value"),
+        ("job cancel --yes --task=a --task b", 2, "--task takes one value"),
+        ("limits pause tenant --key a --key b", 2, "--key takes one value"),
+        ("job list --limit 1 --limit 2", 0, "--limit is given more than once"),
+        ("job rerun 1 --arg a=1 --arg a=2", 1, "--arg a is given more than once"),
+    ],
+)
+def test_repeated_option_drops_no_value_silently(words, code, expected):
+    assert expected in run(words, code)
+
+
+@pytest.mark.usefixtures("cluster")
+def test_option_may_repeat_its_value():
+    assert "--tag" not in run("job list --tag a --tag a")
