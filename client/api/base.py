@@ -264,6 +264,9 @@ class BaseClient:
     async def _call(self, call: HttpCall[T], timeout_ms: Duration | None = None) -> T:
         if type(self.rng) is not SystemRandom:
             self._check_fork()
+        if guards.BEFORE_WRITE and call.writes:
+            for check in guards.BEFORE_WRITE.copy():
+                check()
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
             call = call._replace(request_id=self.new_request_id())
         route = self._route

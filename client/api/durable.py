@@ -274,6 +274,11 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         ):
             yield one
 
+    async def _get_delivery(self, execution_id: str) -> messages.Delivery:
+        """Return what a worker would get, without a lease. Sensitive arguments are not masked."""
+        path = f"/v1/executions/{segment(execution_id)}/delivery"
+        return await self._get(path, messages.Delivery, **self._freshness("applied", 0))
+
     @facts.reads()
     async def unread_messages(
         self,

@@ -16,6 +16,7 @@ from timeball.client.api.proxy import ProxyTarget, Request, client_proxy, forwar
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport.scopes import PerProcess, current_loop, loop_and_thread
 
+BACKGROUND_THREAD = "timeball-client"
 _SETTINGS = (
     "connection_settings", "direct_urls", "timeout_ms", "attempt_timeout_ms", "read_your_writes",
 )  # fmt: skip
@@ -148,7 +149,7 @@ class _BackgroundLoop:
                 loop = asyncio.new_event_loop()
                 loop.call_soon(started.set_result, loop)
                 threading.Thread(
-                    target=_run_loop, args=(loop, started), name="timeball-client", daemon=True
+                    target=_run_loop, args=(loop, started), name=BACKGROUND_THREAD, daemon=True
                 ).start()
                 self._loop = started
         return self._loop.result()

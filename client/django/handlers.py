@@ -24,7 +24,7 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
-from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
@@ -148,7 +148,8 @@ class _Attempt:
         access = self._context.worker_access
         jobs.add_attempt(self._result, access.name if access else "", timezone.now())
         jobs.update(self._result, status=base.TaskResultStatus.RUNNING)
-        signals.task_started.send(type(self._backend), task_result=self._result)
+        if DRY_NOTE not in self._context.notes:
+            signals.task_started.send(type(self._backend), task_result=self._result)
 
     def succeed(self, value: Any) -> Any:
         jobs.update(self._result, _return_value=jobs.from_stored(value))
@@ -180,6 +181,8 @@ class _Attempt:
 
     def _finish(self, status: base.TaskResultStatus) -> None:
         jobs.update(self._result, status=status, finished_at=timezone.now())
+        if DRY_NOTE in self._context.notes:
+            return
         # A receiver that raises must not make finished work run again.
         signals.task_finished.send_robust(type(self._backend), task_result=self._result)
 

@@ -52,6 +52,8 @@ class Scope:
     is_passive: bool
 
 
+DRY_NOTE = "dry replay"
+"""Marks a replay that is no attempt, so that no hook or signal announces its outcome."""
 BATCH_NOTE = "batch"
 """In the notes of a context, the contexts of the jobs that share its call."""
 

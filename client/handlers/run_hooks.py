@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, check_result, is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
@@ -149,6 +149,8 @@ def claim(context: ExecutionContext, name: str) -> bool:
 
 def claim_failure(context: ExecutionContext, final: bool) -> HookKind | None:
     """Return the hooks that are still to be called for a failed attempt, if any."""
+    if DRY_NOTE in context.notes:
+        return None
     kind: HookKind = "on_failure" if final else "on_retry"
     return kind if "on_failure" not in context.notes and claim(context, kind) else None
 

@@ -201,6 +201,8 @@ class FoundExecution(ExecutionView, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     job_name: str | None = None
     """The name of a recurring job, if it has one."""
+    app: str = ""
+    """The app that has enqueued it, if the cluster has recorded one."""
 
 
 class SearchProgress(Answer, frozen=True, kw_only=True):

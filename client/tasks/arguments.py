@@ -159,10 +159,15 @@ class Parameters:
             args[name] = with_native_types(value, paths=True)
         return args
 
-    def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
-        """Return the keyword arguments for the function. Raises `InvalidArguments`."""
+    def decode(
+        self,
+        args: dict[str, Any],
+        hints: Sequence[TypeHint],
+        left_out: frozenset[str] | None = None,
+    ) -> dict[str, Any]:
+        """Return the function's keyword arguments, except `left_out`. Raises `InvalidArguments`."""
         try:
-            values = self._convert(args, self._type)
+            values = self._convert(args, self._define_partial(left_out) if left_out else self._type)
         except Altered as altered:
             raise InvalidArguments(": ".join(self._masked(altered, args))) from None
         if self._has_records:

@@ -21,18 +21,13 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from timeball.client.durable.observed.branches import mark_as_root, observe_handlers
-from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.durable.direct_call import CallPlain, PlainCall, call_handler
+from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.hooks.registry import run_in_new_loop
-from timeball.client.middleware import HandlerMiddleware, call_through
+from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.transport.scopes import current_loop
-
-PlainCall = Callable[[], object]
-CallPlain = Callable[[PlainCall], Awaitable[object]]
-"""Makes a blocking call on behalf of an event loop."""
 
 
 def call_blocking(
@@ -43,11 +38,13 @@ def call_blocking(
     if handler.run_in != "loop" and not middleware:
         call = partial(call_plain, handler.function, context)
     elif django_project.is_ready():
-        call = partial(_in_asgiref_loop, partial(_run, handler, middleware, context, _with_asgiref))
+        call = partial(
+            _in_asgiref_loop, partial(call_handler, handler, middleware, context, _with_asgiref)
+        )
     elif handler.run_in == "loop":
-        call = partial(run_in_new_loop, _run(handler, middleware, context, _directly))
+        call = partial(run_in_new_loop, call_handler(handler, middleware, context, _directly))
     else:
-        call = partial(_beside_new_loop, partial(_run, handler, middleware, context))
+        call = partial(_beside_new_loop, partial(call_handler, handler, middleware, context))
     call = partial(contextvars.copy_context().run, call)
     if current_loop() is not None and django_project.is_ready():
         return _in_database_thread(call)
@@ -59,37 +56,7 @@ async def call_async(
 ) -> object:
     """Await a handler in a task of its own, so that its context variables stay its own."""
     plain = _with_asgiref if django_project.is_ready() else _directly
-    return await asyncio.create_task(_run(handler, middleware, context, plain))
-
-
-async def _run(
-    handler: HandlerSpec,
-    middleware: Sequence[HandlerMiddleware],
-    context: ExecutionContext,
-    plain: CallPlain,
-) -> object:
-    async def handle(context: ExecutionContext) -> object:
-        if handler.run_in != "loop":
-            return await plain(partial(call_plain, handler.function, context))
-        mark_as_root()
-        return await handler.function(context)
-
-    CURRENT.set(context)
-    observe_handlers(asyncio.get_running_loop())
-    failure: BaseException | None = None
-    try:
-        result = await call_through(middleware, handle, context)
-        if context.durable is not None:
-            context.durable.check()
-    except BaseException as error:
-        failure = error
-        if context.suspending:  # a cancellation would be taken for the caller's own
-            raise Suspended from None
-        raise
-    finally:
-        if context.durable is not None:
-            await context.durable.drain(failure)
-    return result
+    return await asyncio.create_task(call_handler(handler, middleware, context, plain))
 
 
 async def _directly(call: PlainCall) -> object:

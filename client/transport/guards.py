@@ -1,4 +1,4 @@
-"""Keeps the clients of a test away from real clusters.
+"""Keeps the clients of a test away from real clusters, and those of a deploy check from writing.
 
 A client that uses the network looks here before each call, so it does not matter when or in which
 thread it was made, or whether it has open connections. Outside tests `ACTIVE` is empty.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import PurePath
 from types import FrameType
@@ -53,6 +53,8 @@ ACTIVE: list[Guard] = [Guard()] if os.environ.get(FORBID_VARIABLE, "0") not in (
 """The guards of this process, innermost last."""
 ALLOWED: list[frozenset[str] | None] = []
 """The URLs that tests mean to reach. None stands for all."""
+BEFORE_WRITE: list[Callable[[], None]] = []
+"""Every client calls these before it changes the cluster or an outbox. They refuse by raising."""
 
 
 def guarded_route(own: Route, named_by_test: bool) -> Route:

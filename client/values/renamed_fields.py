@@ -24,6 +24,8 @@ _ITEMS_CHECKED = 100
 """Of each list or dict. One program has encoded all its items, so the first stand for the rest."""
 _NAMES_SHOWN = 5
 _COLLECTIONS = (list, tuple, set, frozenset)
+VALUE_IS_LOST = "its value is lost"
+"""Part of the warning, by which a check before a deploy tells it from harmless ones."""
 
 
 class FieldCheck:
@@ -41,7 +43,7 @@ class FieldCheck:
         for name, dropped, missing in self._find(plain, value):
             text = (
                 f"{what} has the field {_listed(dropped)}, which {name} lacks, and lacks its field"
-                f" {_listed(missing)}. If that was renamed, its value is lost: accept both names"
+                f" {_listed(missing)}. If that was renamed, {VALUE_IS_LOST}: accept both names"
                 " until the jobs with the old one have ended"
             )
             if (context := EXECUTION.get(None)) is None:

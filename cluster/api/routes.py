@@ -48,6 +48,7 @@ from timeball.cluster.api.endpoints.declarations import tasks as declared_tasks
 from timeball.cluster.api.endpoints.durable import (
     checkpoints,
     continuations,
+    deliveries,
     outside,
     requests,
     streams,
@@ -76,6 +77,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *reports.endpoints,
     *checkpoints.endpoints,
     *outside.endpoints,
+    *deliveries.endpoints,
     *continuations.endpoints,
     *requests.endpoints,
     *streams.endpoints,

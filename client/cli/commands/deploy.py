@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 from typing import Any
 
 import click
 import msgspec
 
-from timeball.client.cli import declarations
+from timeball.client.cli import declarations, output
 from timeball.client.cli.context import CliContext, exit_on_error, with_client
 from timeball.client.cli.declarations import Deploy
-from timeball.client.cli.options import flag, repeatable
+from timeball.client.cli.options import duration_option, flag, only_given, option, repeatable
+from timeball.client.deploy_check.check import ReplayOptions, check_jobs
+from timeball.client.deploy_check.report import Finding, JobReport
 from timeball.client.messages import DeclarationResult
+from timeball.client.runtime.logs import printable
 from timeball.client.worker.hosting.discovery import WorkerStartError, discover
+
+_MAX_FINDINGS = 30
+_REALLY_RUNS = (
+    "A replay runs no checkpoint's function and enqueues nothing, but code outside checkpoints "
+    "really runs, including hooks and `finally` blocks."
+)
 
 _modules = click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
 
@@ -56,29 +69,97 @@ class _Report(msgspec.Struct):
     """The output of `check`."""
 
     declarations: list[DeclarationResult]
+    jobs: JobReport
 
 
 @deploy.command()
 @_modules
 @flag("--prune", "List what `deploy apply --prune` would remove.")
+@flag("--replay", f"Also replay unfinished runs with this code. {_REALLY_RUNS}")
+@option(
+    "--sample N",
+    "With --replay: the most runs to replay. [default: 1000]",
+    click.IntRange(1),
+    to="max_runs",
+)
+@duration_option(
+    "--sample-time", "With --replay: begin no replay after this long. [default: 30s]", to="max_ms"
+)
+@flag(
+    "--show-sensitive",
+    "With --replay: also replay runs that have sensitive arguments. The audit log records each.",
+)
 @with_client
-def check(cli: CliContext, /, modules: tuple[str, ...], prune: bool) -> None:
+def check(
+    cli: CliContext, /, modules: tuple[str, ...], prune: bool, replay: bool, **sampling: Any
+) -> None:
     """Show what deploying these modules would change or break. Exit with 1 if it would do harm.
 
+    It lists the declarations that would change, and the pending jobs that this code could not run.
     It changes nothing in the cluster, and needs only the role `read`.
     """
-    with exit_on_error(WorkerStartError):
+    if (sampling := only_given(sampling)) and not replay:
+        raise click.UsageError("--sample, --sample-time and --show-sensitive require --replay")
+    with exit_on_error(WorkerStartError), redirect_stdout(sys.stderr):  # the modules may print
         application = discover(modules, allow_empty=True)
         cli = cli._replace(connection=application.choose_cluster(cli.connection))
         changes = cli.call(
             lambda client: declarations.changes_of(Deploy(application, prune), client)
         )
-    cli.show(_Report(changes), _render_report)
+        pruned = [each.name for each in changes if each.status == "removed"]
+        options = ReplayOptions(**sampling) if replay else None
+        if replay:
+            output.note(_REALLY_RUNS)
+        with _without_worker_log():
+            jobs = cli.call(lambda client: check_jobs(client, application, options, pruned))
+    cli.show(_Report(changes, jobs), _render_report)
     if names := declarations.not_applied(changes):
         raise click.ClickException(f"would not be applied: {', '.join(names)}")
+    if jobs.hurts:
+        raise click.ClickException("this deploy would hurt unfinished jobs")
+
+
+@contextmanager
+def _without_worker_log() -> Iterator[None]:
+    """Each replay would log its warnings, which the report has once."""
+
+    def drop(_: logging.LogRecord) -> bool:
+        return False
+
+    (log := logging.getLogger("timeball.worker")).addFilter(drop)
+    try:
+        yield
+    finally:
+        log.removeFilter(drop)
 
 
 def _render_report(report: _Report) -> str:
-    if not report.declarations:
-        return "No declaration would change."
-    return declarations.results_table(report.declarations)
+    changes, findings = report.declarations, report.jobs.findings
+    parts = [declarations.results_table(changes) if changes else "No declaration would change."]
+    parts += map(_render_finding, findings[:_MAX_FINDINGS])
+    if hidden := findings[_MAX_FINDINGS:]:
+        parts.append(f"{len(hidden):,} more findings are listed with --json.")
+    return "\n\n".join([*parts, _render_coverage(report.jobs)])
+
+
+def _render_finding(found: Finding) -> str:
+    examples = ", ".join(found.examples) + (", …" if found.count > len(found.examples) else "")
+    subject = f"{found.count:,} of task {found.task} in queue {found.queue} ({examples})"
+    return f"{found.severity}: {printable(subject)}\n  {printable(found.detail)}"
+
+
+def _render_coverage(jobs: JobReport) -> str:
+    lines = [f"Unfinished jobs checked for their task and arguments: {jobs.checked:,}."]
+    if jobs.pinned_elsewhere:
+        lines.append(f"Runs that stay pinned to another version: {jobs.pinned_elsewhere:,}.")
+    if jobs.sampled is None:
+        if jobs.runs:
+            lines.append(f"Runs whose checkpoints --replay would check: {jobs.runs:,}.")
+        return "\n".join(lines)
+    lines.append(f"Replayed {sum(x.replayed_runs for x in jobs.sampled):,} of {jobs.runs:,} runs.")
+    lines += [
+        f"  {printable(each.task)}: {each.replayed_runs:,} of {each.runs:,} runs, at "
+        f"{each.replayed_places:,} of {each.places:,} places where they wait"
+        for each in jobs.sampled
+    ]
+    return "\n".join(lines)

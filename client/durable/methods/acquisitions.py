@@ -38,6 +38,8 @@ from timeball.client.messages import Checkpoint, LimitUse, digest_of
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.named_limits import limits_of_call
 
+RENEWAL = "$renewal-"
+
 _LATEST: ContextVar[DurableCall | None] = ContextVar("timeball_acquired", default=None)
 """The latest acquisition of a branch, or of the one that has started it."""
 
@@ -78,7 +80,7 @@ class AcquireCall(DurableCall):
     def renewal(self) -> AcquireCall:
         """Return the call that pays for this one again."""
         call = copy.copy(self)
-        call.name = call.scoped_name = f"$renewal-{digest_of(self.name)}"
+        call.name = call.scoped_name = RENEWAL + digest_of(self.name)
         return call
 
 

@@ -126,6 +126,8 @@ class CallRunner:
                 self._changes.note_call(call, inputs)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
+        if self._writer.on_call is not None:
+            self._writer.on_call(call)
         self._table.streams.note_call(call)
         self.raised.note_call(branch)
         self._reactions.note_call(call.name)
@@ -415,6 +417,8 @@ class CallRunner:
         return sys.exception() is None and not (blocking and django_transactions())
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
+        if self._writer.is_dry:
+            return {}
         outer = INSIDE.set((self._run, call.repeats or call.name))
         current = CURRENT.set(self._context)  # a thread does not inherit it
         try:

@@ -36,7 +36,7 @@ from timeball.client.values.record_defaults import earlier_forms
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
-_EXACT, TRIED = "$exact-", "$tried-"
+EXACT, TRIED = "$exact-", "$tried-"
 _PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
 _OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
 
@@ -127,7 +127,7 @@ class CodeChanges:
         self._unreached = {name: None for name in table.stored if not name.startswith("$")}
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""
-        facts = [each.value for name, each in table.stored.items() if name.startswith(_EXACT)]
+        facts = [each.value for name, each in table.stored.items() if name.startswith(EXACT)]
         self._exact: dict[str, Any] = {name: fact[name] for fact in facts for name in fact}
         """The exact hash by a call's name. By `$` and its name: its hash and canonical hashes."""
         self._unstored_exact: dict[str, Any] = {}
@@ -210,7 +210,7 @@ class CodeChanges:
         """Queue the exact hashes that are not stored."""
         hashes, self._unstored_exact = self._unstored_exact, {}
         if hashes:
-            name = f"{_EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
+            name = f"{EXACT}{self._context.token}-{digest_of(next(iter(hashes)))}"
             self._table.add_value_fact(name, hashes)
 
     def _note_repeat(self, call: DurableCall) -> None:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from timeball.client.api.proxy import Handover, ProxyTarget, Request
 from timeball.client.durable.observed.branches import WRITING
+from timeball.client.durable.record.calls import DurableCall
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
@@ -45,6 +46,10 @@ class RunWriter(NamedTuple):
     """Whether it takes writes with `watch`. A test's inline worker has no slots to free."""
     task_of: Callable[[ExecutionContext], asyncio.Task[Any] | None] = lambda _: None
     """Returns the task in which the worker runs an async handler."""
+    is_dry: bool = False
+    """Whether it needs only the name and kind of a call, so no function runs; see `dry_replay`."""
+    on_call: Callable[[DurableCall], None] | None = None
+    """Gets each call once it has its numbered name and its hash."""
 
     def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
         """Begin a write. The future gets any error."""

@@ -261,7 +261,8 @@ class Waits:
         """Return the current state of a wait, as `CheckpointTable.write` does."""
         self.add_in_flight(1, is_poll=True)
         try:
-            return await self._table.write(call, call.poll(), blocking)
+            fields = {} if self._writer.is_dry else call.poll()
+            return await self._table.write(call, fields, blocking)
         finally:
             self.add_in_flight(-1, is_poll=True)
 

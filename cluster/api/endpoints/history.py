@@ -212,6 +212,7 @@ def _found_view(call: ApiCall, execution: Execution, now_ms: int) -> messages.Fo
         **fields,
         payload=render_value(masked_payload(payload), call.request.response_format),
         tags=job.options.tags,
+        app=job.options.app,
         idempotency_key=job.idempotency_key or None,
         job_name=(job.recurrence and job.recurrence.name) or None,
     )

@@ -408,7 +408,7 @@ async def list_jobs(call: ApiCall) -> messages.JobList:
     )
 
 
-_PREFER_MASKING = prefer(
+PREFER_MASKING = prefer(
     "`sensitive=masked`: mask sensitive arguments. Otherwise the audit log records their reader."
 )
 
@@ -417,7 +417,7 @@ _PREFER_MASKING = prefer(
     "/v1/jobs/{job_id}",
     summary="Get a job",
     permission=permissions.READ_OR_SUBMIT,
-    parameters=(_PREFER_MASKING,),
+    parameters=(PREFER_MASKING,),
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
 )
 async def get_job(call: ApiCall) -> HandlerResult:
@@ -435,7 +435,7 @@ async def get_job(call: ApiCall) -> HandlerResult:
     "/v1/jobs/by-name/{name}",
     summary="Get a recurring job by its name",
     permission=permissions.READ_OR_SUBMIT,
-    parameters=(_PREFER_MASKING,),
+    parameters=(PREFER_MASKING,),
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },

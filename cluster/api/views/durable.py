@@ -237,6 +237,11 @@ def parent_id(caller: Caller, table: ExecutionTable) -> str | None:
     return encode_execution_id(str(parent.job), parent.nominal_ms)
 
 
+def hides_outcomes(caller: Caller, table: ExecutionTable) -> bool:
+    """Return whether a checkpoint belongs to a job that a reader may not see."""
+    return any(_as_shown(caller, table, one) is not one for one in table.checkpoints.values())
+
+
 def _as_shown(caller: Caller, table: ExecutionTable, checkpoint: Checkpoint) -> Checkpoint:
     if checkpoint.awaited is not None and not caller.may_see_awaited(checkpoint.awaited):
         return replace(checkpoint, awaited=None, value=b"", error=None)

@@ -1,0 +1,221 @@
+"""Checks all unfinished jobs against new code, and replays a sample of the runs among them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
+from itertools import islice
+from typing import NamedTuple
+
+from timeball.client.api.client import Client
+from timeball.client.api.current import working_with
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.deploy_check.new_code import NewCode, check_arguments
+from timeball.client.deploy_check.report import Findings, JobReport, Sampled, Verdict, generalized
+from timeball.client.deploy_check.runs import RUN_LIMIT_S, ChangeRefused, Replayer
+from timeball.client.errors import NotFound, PermissionDenied, StoredValueLost
+from timeball.client.messages import MAX_BATCH, FoundExecution
+from timeball.client.tasks.app_middleware import handler_middleware
+from timeball.client.worker.hosting.discovery import Discovered, WorkerStartError, periodic_tasks
+from timeball.client.worker.hosting.hooks import Hook, call_hook
+from timeball.client.worker.hosting.locations import summary
+from timeball.client.worker.transfers import loaded
+
+_SENSITIVE = Verdict("unchecked", "a replay needs the sensitive arguments; pass --show-sensitive")
+
+
+class ReplayOptions(NamedTuple):
+    """No replay begins after `max_runs` runs or `max_ms`."""
+
+    max_runs: int = 1_000
+    max_ms: int = 30_000
+    show_sensitive: bool = False
+
+
+class _Run(NamedTuple):
+    execution_id: str
+    queue: str
+    task: str
+    place: frozenset[str]
+    """The names of its waits, without numbers. That of a snooze is its kind."""
+    checkpoints: int
+    is_sensitive: bool
+    other_app: str
+
+
+async def check_jobs(
+    client: Client,
+    found: Discovered,
+    replay: ReplayOptions | None = None,
+    pruned: Collection[str] = (),
+) -> JobReport:
+    """Report the jobs that `found` would hurt. Raises `WorkerStartError` if a hook fails.
+
+    `pruned` names the schedules that the deploy removes.
+    """
+    code = NewCode(found, [each async for each in client.tasks(consistency="strong")])
+    check = _Check(client, found, code)
+    runs = [run async for run in check.scan_jobs(pruned)]
+    await check.scan_waiting_steps()
+    check.report.runs = len(runs)
+    if replay is not None:
+        await check.replay(runs, replay)
+    check.report.findings = check.findings.sorted()
+    return check.report
+
+
+class _Check:
+    def __init__(self, client: Client, found: Discovered, code: NewCode) -> None:
+        self.report, self.findings = JobReport(), Findings()
+        self._client, self._found, self._code = client, found, code
+
+    async def scan_jobs(self, pruned: Collection[str]) -> AsyncIterator[_Run]:
+        """Check each job's task and arguments. Yield those that fit and have checkpoints."""
+        periodic = periodic_tasks(self._found.tasks, self._found.modules)
+        redeclared = {*periodic.names, *pruned}
+        async for job in self._client.search_executions(
+            state="unfinished", page_size=MAX_BATCH, consistency="strong"
+        ):
+            if self._code.stays_with_its_app(job):
+                continue
+            task = self._code.tasks.get((job.queue, job.task))
+            verdict = None if task else self._code.without_task(job.queue, job.task, job.app)
+            if not (task or verdict) or _escapes_new_code(job, redeclared):
+                continue
+            if job.pinned_to and job.pinned_to not in self._code.versions:
+                self.report.pinned_elsewhere += 1
+                continue
+            self.report.checked += 1
+            place = frozenset(generalized(x.name or x.kind) for x in job.waiting_for or ())
+            is_sensitive, app = bool(names_in(job.payload)), self._code.other_app(job)
+            run = _Run(
+                job.execution_id, job.queue, job.task, place, job.checkpoints, is_sensitive, app
+            )
+            if verdict := check_arguments(task, job.payload) if task else verdict:
+                self._add(run, verdict)
+            if task and job.checkpoints and not (verdict and verdict.severity == "error"):
+                yield run
+
+    def _add(self, run: _Run, verdict: Verdict) -> None:
+        """Only one app can declare a name, so the cluster does not show whether another has it."""
+        if run.other_app and verdict.severity == "error":
+            doubt = f"unless app {run.other_app!r} runs these jobs of its own"
+            verdict = Verdict("warning", f"{doubt}: {verdict.detail}")
+        self.findings.add(run.queue, run.task, run.execution_id, verdict)
+
+    async def scan_waiting_steps(self) -> None:
+        """Check the tasks of the steps that have no job yet. The API hides their payloads."""
+        async for listed in self._client.workflows(state="running", page_size=MAX_BATCH):
+            with suppress(NotFound):
+                workflow = await self._client.workflow(listed.workflow_id, state="waiting")
+                for step in workflow.steps.values():
+                    key = step.queue, step.task
+                    if key not in self._code.tasks and (verdict := self._code.without_task(*key)):
+                        self.findings.add(*key, listed.workflow_id, verdict)
+
+    async def replay(self, runs: list[_Run], options: ReplayOptions) -> None:
+        """Replay a sample, and report how much of each task it has covered."""
+        readable, replayed = [], []
+        for run in runs:
+            if run.is_sensitive and not options.show_sensitive:
+                self._add(run, _SENSITIVE)
+            else:
+                readable.append(run)
+        if readable:
+            replayed = [run async for run in self._replay_sample(readable, options)]
+        covered = _grouped(replayed, "task")
+        self.report.sampled = [
+            Sampled(task, *_coverage(of_task), *_coverage(covered.get(task, [])))
+            for task, of_task in sorted(_grouped(runs, "task").items())
+        ]
+
+    async def _replay_sample(self, runs: list[_Run], options: ReplayOptions) -> AsyncIterator[_Run]:
+        """Yield the runs whose replay was conclusive."""
+        found, loop = self._found, asyncio.get_running_loop()
+        middleware = [*found.with_django([]), *handler_middleware(found.tasks)]
+        replayer = Replayer(self._client, middleware)
+        slow_places = set()
+        with replayer.refusing_changes(), working_with(self._client, owns_process=True):
+            async with _started(found):
+                until_s = loop.time() + options.max_ms / 1_000
+                for run in islice(_spread(runs, "task", "place", "checkpoints"), options.max_runs):
+                    if (place := (run.task, run.place)) in slow_places:
+                        continue
+                    began_s = loop.time()
+                    verdicts = await self._verdicts(replayer, run)
+                    if loop.time() - began_s > RUN_LIMIT_S / 2:  # leave time for the others
+                        slow_places.add(place)
+                    for verdict in verdicts:
+                        self._add(run, verdict)
+                    if all(each.severity != "unchecked" for each in verdicts):
+                        yield run
+                    if loop.time() >= until_s:
+                        break
+
+    async def _verdicts(self, replayer: Replayer, run: _Run) -> list[Verdict]:
+        try:
+            delivery = await self._client._get_delivery(run.execution_id)
+            async with asyncio.timeout(RUN_LIMIT_S):
+                delivery = await loaded(self._client, delivery)
+        except TimeoutError:
+            return [Verdict("unchecked", "the object store has not responded")]
+        except (PermissionDenied, NotFound, StoredValueLost) as error:
+            if error.detail.startswith("no route "):  # an older node, where no run can be checked
+                raise
+            return [Verdict("unchecked", f"the run cannot be read: {error.detail}")]
+        task = self._code.tasks[run.queue, run.task]
+        return await replayer.check(task, delivery, snoozes="snooze" in run.place)
+
+
+def _escapes_new_code(job: FoundExecution, redeclared: Collection[str]) -> bool:
+    """A running plain job ends on its worker, and a deploy replaces its schedules' next runs."""
+    if job.state in ("leased", "running"):
+        return not job.checkpoints
+    return job.job_name in redeclared and not (job.attempts or job.due)
+
+
+def _grouped(runs: Iterable[_Run], field: str) -> dict[str, list[_Run]]:
+    groups = defaultdict(list)
+    for run in runs:
+        groups[getattr(run, field)].append(run)
+    return groups
+
+
+def _coverage(runs: list[_Run]) -> tuple[int, int]:
+    return len(runs), len({run.place for run in runs})
+
+
+def _spread(runs: list[_Run], *fields: str) -> Iterator[_Run]:
+    """Order runs so that any prefix is a varied sample: groups take turns, field by field."""
+    if not fields:  # the oldest first; multiples of the golden ratio then cover all ages evenly
+        ranks = sorted(range(len(runs)), key=lambda rank: rank * 0.618033988749895 % 1)
+        yield from (runs[-1 - rank] for rank in ranks)
+        return
+    turns = deque(_spread(group, *fields[1:]) for group in _grouped(runs, fields[0]).values())
+    while turns:
+        if (run := next(group := turns.popleft(), None)) is not None:
+            yield run
+            turns.append(group)
+
+
+@asynccontextmanager
+async def _started(found: Discovered) -> AsyncIterator[None]:
+    """Call the hooks as a worker does, because tasks refer to what they open."""
+    try:
+        await _call_hooks(found.startup)
+        yield
+    finally:
+        await _call_hooks(reversed(found.shutdown))
+
+
+async def _call_hooks(hooks: Iterable[Hook]) -> None:
+    for hook in hooks:
+        try:
+            with suppress(ChangeRefused):
+                await call_hook(hook)
+        except Exception as error:
+            raise WorkerStartError(
+                f"a start-up or shutdown hook failed: {summary(error)}"
+            ) from error

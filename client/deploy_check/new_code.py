@@ -1,0 +1,99 @@
+"""Decides whether new code has the task of a job, and accepts its arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import copy_context
+from types import SimpleNamespace
+from typing import Any
+
+from timeball.client.definitions.sensitive import names_in
+from timeball.client.deploy_check.report import Verdict
+from timeball.client.handlers.outcomes import failed
+from timeball.client.messages import FoundExecution, TaskView, is_reference
+from timeball.client.runtime.running import EXECUTION
+from timeball.client.tasks import Task
+from timeball.client.tasks.envelope import envelope_of
+from timeball.client.worker.hosting.discovery import Discovered
+from timeball.client.workflows.steps import INPUTS
+
+_UNREAD = Verdict("unchecked", "the types of sensitive arguments and of those in the object store")
+
+
+class NewCode:
+    """The tasks that are about to be deployed, beside those that the cluster knows."""
+
+    def __init__(self, found: Discovered, declared: Sequence[TaskView]) -> None:
+        self.tasks = {(x.queue, name): x for x in found.tasks for name in (x.name, *x.aliases)}
+        apps = [*found.apps, *(each.app for each in found.tasks if each.app)]
+        self.versions = {f"{app.name}@{app.version}" for app in apps if app.version}
+        self._apps = {app.name for app in apps}
+        self._modules = {*found.modules, *(each.__module__ for each in found.tasks)}
+        self._queue_of = {name: queue for queue, name in self.tasks}
+        self._queues = {each.queue for each in found.tasks}
+        self._queues_without_app = {each.queue for each in found.tasks if each.app is None}
+        self._declared_apps = {(each.queue, each.name): each.app for each in declared}
+
+    def other_app(self, job: FoundExecution) -> str:
+        """Return the app that has enqueued a job, unless it is one of this code's."""
+        return "" if job.app in self._apps else job.app
+
+    def stays_with_its_app(self, job: FoundExecution) -> bool:
+        """Return whether another app has both enqueued a job and declared its task."""
+        declared_by = self._declared_apps.get((job.queue, job.task))
+        return bool(self.other_app(job)) and job.app == declared_by
+
+    def without_task(self, queue: str, name: str, enqueued_by: str = "") -> Verdict | None:
+        """Judge a job whose task is not in `tasks`. Returns None for that of another program."""
+        app = enqueued_by if enqueued_by in self._apps else None
+        app = self._declared_apps.get((queue, name)) or app
+        if not name or (app and app not in self._apps):
+            return None
+        if name in self._queue_of:
+            return Verdict(
+                "error",
+                f"the new code has this task only in queue {self._queue_of[name]!r}; move the "
+                "jobs there, or keep a worker for them",
+            )
+        missing = "the new code has no such task"
+        if app or name.rpartition(".")[0] in self._modules:
+            return Verdict("error", f"{missing}; keep it, or list its name in another's aliases")
+        if queue not in self._queues:
+            return None
+        return Verdict(
+            "error" if queue in self._queues_without_app else "warning",
+            f"{missing}; keep it, or name its module too if other workers run it",
+        )
+
+
+def check_arguments(task: Task[..., Any], payload: Any) -> Verdict | None:
+    """Judge the payload of a search result, which lacks sensitive and large values."""
+    if is_reference(payload) or (type(payload) is dict and is_reference(payload.get("types"))):
+        return _UNREAD
+    try:
+        return copy_context().run(_decode, task, payload)
+    except Exception as error:  # noqa: BLE001 (validators and codecs are the user's code)
+        return _misfit(failed(error).message)
+
+
+def _decode(task: Task[..., Any], payload: Any) -> Verdict | None:
+    call = envelope_of(payload)
+    if misfit := task.fit.misfit(call.args):
+        return _misfit(misfit)
+    masked = names_in(payload)
+    unread = {name for name, value in call.args.items() if name in masked or is_reference(value)}
+    left_out = frozenset({*unread, INPUTS, *call.args.get(INPUTS, ())})
+    lost_fields: list[str] = []
+    EXECUTION.set(SimpleNamespace(warn=lost_fields.append))
+    task._parameters.decode(
+        {name: value for name, value in call.args.items() if name not in left_out},
+        [hint for hint in call.types if hint[1] not in left_out],
+        left_out,
+    )
+    if lost_fields:
+        return Verdict("error", lost_fields[0])
+    return _UNREAD if unread else None
+
+
+def _misfit(detail: str) -> Verdict:
+    return Verdict("error", f"the arguments do not fit: {detail}")

@@ -1,0 +1,216 @@
+"""Replays one unfinished run with new code, and judges what that code does with its checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.api.current import set_for_tasks
+from timeball.client.api.pairs import BACKGROUND_THREAD
+from timeball.client.api.proxy import ProxyTarget, client_proxy
+from timeball.client.deploy_check.report import Verdict
+from timeball.client.durable.direct_call import PlainCall
+from timeball.client.durable.dry_replay import Replay, dry_replay, never_ending
+from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.durable.methods.requests import RequestCall
+from timeball.client.durable.record.checkpoint_values import is_raised
+from timeball.client.durable.record.names import EXACT
+from timeball.client.durable.replay.interruptions import DEADLINE, EXPIRED
+from timeball.client.durable.replay.waits import MAX_STAY_MS
+from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
+from timeball.client.handlers.outcomes import failed, original_error
+from timeball.client.handlers.threads import observe_threads
+from timeball.client.messages import Checkpoint, Delivery, Suspension
+from timeball.client.middleware import HandlerMiddleware
+from timeball.client.tasks import Task
+from timeball.client.transport import guards
+from timeball.client.values.renamed_fields import VALUE_IS_LOST
+
+RUN_LIMIT_S = 10
+_POLL_S = 0.25
+
+
+class ChangeRefused(RuntimeError):
+    """Replayed code has tried to change the cluster or an outbox. Nothing was sent."""
+
+
+class Replayer:
+    """Replays runs, one at a time. Use it inside `refusing_changes`."""
+
+    def __init__(self, client: Client, middleware: Sequence[HandlerMiddleware]) -> None:
+        observe_threads()
+        target = ProxyTarget(client)
+        self._client = client
+        self._middleware = middleware
+        self._access = WorkerAccess("deploy-check", client_proxy(target.perform), target)
+        self._has_refused = False
+
+    @contextmanager
+    def refusing_changes(self) -> Iterator[None]:
+        """Refuse the writes that bypass the enqueue log, as those of threads and outboxes do.
+
+        The threads that the block leaves behind are refused for as long as they live.
+        """
+        earlier = set(threading.enumerate())
+        guards.BEFORE_WRITE.append(self._refuse)
+        try:
+            yield
+        finally:
+            left = {x for x in set(threading.enumerate()) - earlier if x.name != BACKGROUND_THREAD}
+            if left:
+                guards.BEFORE_WRITE.append(
+                    lambda: self._refuse() if threading.current_thread() in left else None
+                )
+            guards.BEFORE_WRITE.remove(self._refuse)
+
+    def _refuse(self) -> NoReturn:
+        self._has_refused = True
+        raise ChangeRefused("timeball deploy check enqueues and changes nothing")
+
+    async def check(self, task: Task[..., Any], delivery: Delivery, snoozes: bool) -> list[Verdict]:
+        """Return what is wrong with the replay. A run that `snoozes` repeats its enqueues."""
+        table = delivery.durable
+        if table is None or not (calls := [x for x in table.checkpoints if x.name[0] != "$"]):
+            return []  # it would start from the top
+        seen = replace(table, checkpoints=seen_by(calls[-1], table.checkpoints))
+        context = ExecutionContext(replace(delivery, durable=seen))
+        context.worker_access, self._has_refused = self._access, False
+        replay, stored = Replay(), {each.name for each in calls}
+        replaying = asyncio.Task(self._replay(task, context, replay, calls))
+        if not await _ends_by_itself(replaying, replay, stored):
+            made = {each.name for each in replay.calls}
+            context.start_durable().suspend(Suspension(context.execution_id, 0, list(made)))
+            replaying.cancel()
+            await asyncio.wait([replaying], timeout=_POLL_S)
+            if made < stored:
+                return [Verdict("unchecked", f"the replay did not end within {RUN_LIMIT_S} s")]
+        else:
+            replaying.result()
+        if (verdict := self._judge(replay, context, calls, snoozes)) is not None:
+            masker = context.masker()
+            return [verdict._replace(detail=masker.mask(verdict.detail)) if masker else verdict]
+        texts = context.warnings or ()
+        return [Verdict("error" if VALUE_IS_LOST in text else "warning", text) for text in texts]
+
+    async def _replay(
+        self,
+        task: Task[..., Any],
+        context: ExecutionContext,
+        replay: Replay,
+        calls: list[Checkpoint],
+    ) -> None:
+        set_for_tasks(self._client)
+        await dry_replay(task.handling, self._middleware, context, self._in_thread, replay)
+        replay.error = replay.error or _mismatch_of_unseen(replay, context, calls)
+
+    async def _in_thread(self, call: PlainCall) -> object:
+        """It is a daemon thread, so that a handler that hangs does not keep the command alive."""
+        ended: Future[object] = Future()
+        ended.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                ended.set_result(call())
+            except BaseException as error:  # noqa: BLE001 (the replay gets it)
+                ended.set_exception(error)
+
+        with self._client.surroundings.elsewhere():
+            threading.Thread(target=contextvars.copy_context().run, args=[run], daemon=True).start()
+            return await asyncio.wrap_future(ended)
+
+    def _judge(
+        self, replay: Replay, context: ExecutionContext, calls: list[Checkpoint], snoozes: bool
+    ) -> Verdict | None:
+        error = replay.error and original_error(replay.error)
+        if error and self._has_refused and not isinstance(error, CheckpointMismatch):
+            return Verdict(
+                "unchecked",
+                "the task enqueues in a transaction or in a thread of its own, which every replay "
+                "repeats; move that into a checkpoint",
+            )
+        if error and not isinstance(error, RetryLater):
+            failure = failed(error, context)
+            return Verdict("error", f"the replay raises {failure.error_type}: {failure.message}")
+        stored, made = {each.name for each in calls}, {each.name for each in replay.calls}
+        if calls[-1].name in made and (stored <= made or made <= stored):
+            return None  # calls may be removed or reordered, or be added beside the last one
+        missed = next(each.name for each in calls if each.name not in made)
+        if new := [x.name for x in replay.calls if x.name not in stored and x.name[0] != "$"]:
+            return Verdict(
+                "error",
+                f"the new code calls {new[0]!r}, where the run has stored {missed!r}. If that is "
+                "a new name, keep the old one; if it is a new step, guard it with run.patched",
+            )
+        is_put_off = replay.suspension is not None and replay.suspension.delay_ms is not None
+        if error or is_put_off or (snoozes and replay.new_changes):
+            return Verdict("unchecked", f"the task snoozes or retries before it gets to {missed!r}")
+        if replay.new_changes:
+            return Verdict(
+                "error",
+                f"before {missed!r}, the new code enqueues a job or makes another change that the "
+                "run has not made; keep its arguments, or guard it with run.patched",
+            )
+        return Verdict(
+            "error",
+            f"the new code does not get to {calls[-1].name!r}, the run's latest call; keep that "
+            "call for old runs with run.patched",
+        )
+
+
+async def _ends_by_itself(replaying: asyncio.Task[None], replay: Replay, stored: set[str]) -> bool:
+    """Wait for a replay. One with a busy branch cannot suspend, though it has made its calls."""
+    for _ in range(round(RUN_LIMIT_S / _POLL_S)):
+        has_caught_up = stored <= {each.name for each in replay.calls}
+        await asyncio.wait([replaying], timeout=_POLL_S)
+        if replaying.done() or has_caught_up:
+            break
+    return replaying.done()
+
+
+def seen_by(last: Checkpoint, table: list[Checkpoint]) -> list[Checkpoint]:
+    """Return a run's checkpoints as they were while it was making its last call.
+
+    A replay of those cannot get further than the run has. Otherwise the check would be the first to
+    run the code behind a wait that has just ended, which may send a mail without a checkpoint.
+    """
+    end, called_ms = table.index(last), last.created_ms or last.end_ms
+    names = {each.name for each in table[:end]}
+
+    def as_seen(each: Checkpoint) -> Checkpoint:
+        if each.kind == "value":
+            return each
+        if each.name.startswith(DEADLINE) and EXPIRED + each.name.removeprefix(DEADLINE) in names:
+            return replace(each, remaining_ms=0) if each.status == "pending" else each
+        is_sleep = each.kind == "sleep" and each.acquisition is None and each.error is None
+        # A worker times a short sleep itself, and goes on a little before the cluster ends it.
+        if is_sleep and each.end_ms - each.created_ms <= MAX_STAY_MS:
+            return replace(each, status="done", remaining_ms=None)
+        return never_ending(each) if each.status == "pending" or each.end_ms > called_ms else each
+
+    hashes = [each for each in table[end:] if each.name.startswith(EXACT)]
+    return [*map(as_seen, table[:end]), never_ending(last), *hashes]
+
+
+def _mismatch_of_unseen(
+    replay: Replay, context: ExecutionContext, calls: list[Checkpoint]
+) -> CheckpointMismatch | None:
+    """Decode the outcomes that `seen_by` has kept from the task."""
+    assert context.delivery.durable is not None
+    unseen = {x.name for x in context.delivery.durable.checkpoints if x.status == "pending"}
+    ended = {x.name: x for x in calls if x.status == "done" and not is_raised(x.value)}
+    for call in replay.calls:
+        # A request of another type is rejected, which does not hurt the run.
+        if call.name in unseen and call.name in ended and not isinstance(call, RequestCall):
+            try:
+                call.result(ended[call.name])
+            except CheckpointMismatch as mismatch:
+                return mismatch
+    return None

@@ -1,0 +1,49 @@
+"""Calls a handler without a worker, for inline tests and dry replays."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from timeball.client.durable.observed.branches import mark_as_root, observe_handlers
+from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.durable_methods import Suspended
+from timeball.client.handlers.executors import HandlerSpec, call_plain
+from timeball.client.middleware import HandlerMiddleware, call_through
+
+PlainCall = Callable[[], object]
+CallPlain = Callable[[PlainCall], Awaitable[object]]
+"""Makes a blocking call on behalf of an event loop."""
+
+
+async def call_handler(
+    handler: HandlerSpec,
+    middleware: Sequence[HandlerMiddleware],
+    context: ExecutionContext,
+    plain: CallPlain,
+) -> object:
+    """Call a handler inside its middleware, in the current task. A suspension is `Suspended`."""
+
+    async def handle(context: ExecutionContext) -> object:
+        if handler.run_in != "loop":
+            return await plain(partial(call_plain, handler.function, context))
+        mark_as_root()
+        return await handler.function(context)
+
+    CURRENT.set(context)
+    observe_handlers(asyncio.get_running_loop())
+    failure: BaseException | None = None
+    try:
+        result = await call_through(middleware, handle, context)
+        if context.durable is not None:
+            context.durable.check()
+    except BaseException as error:
+        failure = error
+        if context.suspending:  # a cancellation would be taken for the caller's own
+            raise Suspended from None
+        raise
+    finally:
+        if context.durable is not None:
+            await context.durable.drain(failure)
+    return result

@@ -1,0 +1,139 @@
+"""Replays a run in memory: it runs no checkpoint's function, stores nothing and enqueues nothing.
+
+A call that is not stored, and a change that is not in the enqueue log, becomes a wait that never
+ends. So each branch replays all that it can, and the run then suspends by the usual rules. Code
+outside checkpoints really runs. The caller chooses the checkpoints, and judges the `Replay`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.client.durable.direct_call import CallPlain, call_handler
+from timeball.client.durable.methods.acquisitions import RENEWAL
+from timeball.client.durable.record.calls import DurableCall, ReceiveCall
+from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.run import DurableRun
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
+from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.messages import (
+    MAX_DELAY_MS,
+    MAX_INSTANT_MS,
+    Acquisition,
+    Checkpoint,
+    CheckpointResult,
+    CheckpointWrite,
+    Suspension,
+)
+from timeball.client.middleware import HandlerMiddleware
+from timeball.client.transport.scopes import clock_of, current_loop
+
+
+@dataclass
+class Replay:
+    """What a handler has done in a dry replay. Its warnings are in its context."""
+
+    calls: list[DurableCall] = field(default_factory=list)
+    """Its durable calls in order, stored or not."""
+    new_changes: int = 0
+    """How many enqueues and other changes it has tried that no earlier run has made."""
+    result: object = None
+    error: BaseException | None = None
+    """What would fail the attempt. This includes a `CheckpointMismatch` that it has caught."""
+    suspension: Suspension | None = None
+
+
+async def dry_replay(
+    handler: HandlerSpec,
+    middleware: Sequence[HandlerMiddleware],
+    context: ExecutionContext,
+    plain: CallPlain,
+    replay: Replay,
+    *,
+    may_block_loop: bool = False,
+) -> None:
+    """Replay the delivery of a new context, and fill in `replay` as it goes.
+
+    Run this as an asyncio task of its own. It never ends while a branch seems to be working.
+    `plain` calls a plain handler. `may_block_loop` says that it does so in the event loop's thread.
+    """
+    memory = _MemoryWriter(context)
+    writer = RunWriter(
+        memory.write_async,
+        memory.write,
+        may_block_loop,
+        clock=clock_of(asyncio.get_running_loop()),
+        is_dry=True,
+        on_call=replay.calls.append,
+    )
+    if handler.run_in == "loop":
+        task = asyncio.current_task()
+        writer = writer._replace(task_of=lambda _: task)
+    context.notes[DRY_NOTE] = True
+    context.durable = run = _DryRun(writer, context, replay)
+    try:
+        outcome = await call_handler(handler, middleware, context, plain)
+    except (Exception, Suspended, SystemExit, asyncio.CancelledError, BaseExceptionGroup) as error:  # noqa: BLE001
+        outcome = error
+    outcome, replay.suspension = run.end(outcome), run.suspension
+    if not isinstance(outcome, BaseException):
+        replay.result = outcome
+    elif replay.suspension is None:
+        replay.error = outcome
+
+
+def never_ending(checkpoint: Checkpoint) -> Checkpoint:
+    """Return a checkpoint as one that stays pending, whatever its kind."""
+    return Checkpoint(
+        checkpoint.name,
+        checkpoint.kind,
+        "pending",
+        remaining_ms=MAX_DELAY_MS,
+        message=checkpoint.message,
+        call_hash=checkpoint.call_hash,
+        end_ms=MAX_INSTANT_MS,
+        created_ms=checkpoint.created_ms,
+    )
+
+
+class _DryRun(DurableRun):
+    def __init__(self, writer: RunWriter, context: ExecutionContext, replay: Replay) -> None:
+        super().__init__(writer, context)
+        self._replay = replay
+
+    async def before_change(self, blocking: bool) -> None:
+        """Never return, so that the change is not made."""
+        await super().before_change(blocking)
+        if not (self._decision.is_made or self._decision.has_ended):
+            self._replay.new_changes += 1
+            wait = ReceiveCall("$change", Any, None)
+            wait.name = f"$change-{self._replay.new_changes}"
+            await self._call_runner.perform(wait, blocking or current_loop() is None)
+        raise Suspended("a dry replay changes nothing")
+
+
+class _MemoryWriter:
+    """Accepts facts, stream items and renewals of limits, and leaves every other call pending."""
+
+    def __init__(self, context: ExecutionContext) -> None:
+        table = context.delivery.durable
+        self._stored = {each.name: each for each in table.checkpoints} if table else {}
+
+    def write(self, item: CheckpointWrite) -> CheckpointResult:
+        checkpoint = Checkpoint(item.name, item.kind, "done", end_ms=MAX_INSTANT_MS)
+        if item.name.startswith(RENEWAL):
+            checkpoint = replace(checkpoint, acquisition=Acquisition((), item.token))
+        elif item.name in self._stored:
+            return CheckpointResult(item.execution_id, "duplicate", 200, self._stored[item.name])
+        elif not (item.kind == "value" and item.name.startswith("$")):
+            checkpoint = never_ending(checkpoint)
+        return CheckpointResult(item.execution_id, "accepted", 200, checkpoint)
+
+    async def write_async(self, item: CheckpointWrite) -> CheckpointResult:
+        return self.write(item)

@@ -1,0 +1,69 @@
+"""The endpoint that shows what a worker would get for an execution, without leasing it."""
+
+from __future__ import annotations
+
+from timeball.client import messages
+from timeball.client.errors import PermissionDenied
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.calls.call import ApiCall
+from timeball.cluster.api.calls.spec import Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import prefers_masking
+from timeball.cluster.api.encoding.masking import without_repeats
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.endpoints.audit import record_reveal
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.endpoints.jobs import PREFER_MASKING
+from timeball.cluster.api.views.durable import delivered_table, hides_outcomes
+from timeball.cluster.api.views.jobs import masked_call
+from timeball.cluster.api.views.parents import StepContexts
+from timeball.cluster.search.summaries import marked_payload
+from timeball.cluster.state.model.records import retry_of, timeout_of
+from timeball.cluster.wire.ids import encode_execution_id
+
+endpoints = Endpoints("durable tasks")
+
+
+@endpoints.get(
+    "/v1/executions/{execution_id}/delivery",
+    summary="Get an execution as a worker would, without a lease",
+    permission=permissions.READ,
+    parameters=(PREFER_MASKING,),
+    replies={200: Reply(messages.Delivery, "The delivery. Its `token` and `lease_ms` are 0.")},
+)
+async def get_delivery(call: ApiCall) -> messages.Delivery:
+    await call.wait_until_fresh()
+    execution = await require_execution(call, call.request.parameters["execution_id"])
+    state, form, job = call.services.state, call.request.response_format, execution.job
+    durable = None
+    if execution.table is not None:
+        if hides_outcomes(call, execution.table):
+            raise PermissionDenied(
+                "it has called or awaited a job in a queue that this API key lacks"
+            )
+        durable = delivered_table(execution, form, call.services.now_ms(), call)
+    step = None
+    if (place := state.workflows.steps_by_job.get(job.id)) is not None:
+        step = StepContexts(form, loads_values=True).render(*place)
+    identity = encode_execution_id(str(job.id), execution.nominal_ms)
+    payload = marked_payload(state, execution)
+    masked = prefers_masking(call.request)
+    if not masked and masked_call(payload) != payload:
+        await record_reveal(call, job)
+    delivery = messages.Delivery(
+        execution_id=identity,
+        job_id=str(job.id),
+        queue=job.queue,
+        token=0,
+        attempt=max(execution.attempts_used, 1),
+        max_attempts=retry_of(execution).max_attempts,
+        nominal_ms=execution.nominal_ms,
+        due_ms=execution.due_ms,
+        lease_ms=0,
+        timeout_ms=timeout_of(execution),
+        idempotency_key=identity,
+        payload=render_value(masked_call(payload) if masked else payload, form),
+        task=job.options.task,
+        step=step,
+        durable=durable,
+    )
+    return without_repeats(delivery, payload, form) if masked else delivery
