@@ -36,7 +36,7 @@ from timeball.cluster.runtime.resources import raise_open_files_limit
 )
 @option(
     "--count",
-    "The larger of the two counts, or sizes in bytes. Default: 5,000 to 1 MiB, by dimension.",
+    "The larger of the two counts, or sizes in bytes. Default: 3,000 to 1 MiB, by dimension.",
     click.IntRange(FACTOR),
 )
 @json_option
@@ -44,8 +44,8 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     """Multiply queues, workers, payload sizes and more by ten; print CPU time, memory and stalls.
 
     Each count runs on a new cluster of three nodes. Exits with 1 if ten times as many cost more
-    than 15 times as much (ten times the bytes: 12 times), a leader was elected, or a create failed
-    meanwhile.
+    than 15 times as much (12 for bytes, and for the CPU time of serial-limit-keys), a leader was
+    elected, or a create failed meanwhile.
     """
     raise_open_files_limit()
     results = run_or_exit(partial(_measure_all, dimensions, count))

@@ -48,6 +48,16 @@ async def limit_keys(session: Session, count: int) -> None:
     await session.complete(held + await session.claim_many(count))
 
 
+async def serial_limit_keys(session: Session, count: int) -> None:
+    """Jobs of one concurrency key run one at a time, each with its own key of a named limit."""
+    await session.request("PATCH", f"/v1/queues/{QUEUE}", {"max_concurrency_per_key": 1})
+    await session.request("PATCH", "/v1/limits/user", {"max_concurrency": 1})
+    uses = [{"name": "user", "key": f"u-{number}"} for number in range(count)]
+    await session.come_due_together([{"concurrency_key": "one", "limits": [use]} for use in uses])
+    for _ in range(count):
+        await session.complete(await session.claim(max_executions=10))
+
+
 async def partition_keys(session: Session, count: int) -> None:
     """One job for each key."""
     await session.come_due_together([{"partition_key": f"t-{number}"} for number in range(count)])
@@ -93,6 +103,8 @@ class Dimension(NamedTuple):
 
     workload: Callable[[Session, int], Awaitable[None]]
     default_count: int
+    max_cpu_ratio: float | None = None
+    """A stricter bound on the growth of its CPU time than the default one."""
 
 
 DIMENSIONS: Final = {
@@ -100,6 +112,7 @@ DIMENSIONS: Final = {
     "requires": Dimension(requires, 10_000),
     "concurrency-keys": Dimension(concurrency_keys, 20_000),
     "limit-keys": Dimension(limit_keys, 100_000),
+    "serial-limit-keys": Dimension(serial_limit_keys, 3_000, max_cpu_ratio=12.0),
     "partition-keys": Dimension(partition_keys, 50_000),
     "tags": Dimension(tags, 50_000),
     "workers": Dimension(workers, 5_000),

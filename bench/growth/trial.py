@@ -74,9 +74,11 @@ class Growth(msgspec.Struct, frozen=True):
     @property
     def violations(self) -> list[str]:
         """Return one line for each violation."""
-        ratios = {"CPU time": self.cpu_ratio, "memory": self.memory_ratio}
         limit = MAX_BYTE_RATIO if self.dimension in BYTE_DIMENSIONS else MAX_RATIO
-        found = [f"{name} grew {ratio} times" for name, ratio in ratios.items() if ratio > limit]
+        known = DIMENSIONS.get(self.dimension)
+        cpu_limit = (known.max_cpu_ratio if known else None) or limit
+        ratios = [("CPU time", self.cpu_ratio, cpu_limit), ("memory", self.memory_ratio, limit)]
+        found = [f"{name} grew {ratio} times" for name, ratio, bound in ratios if ratio > bound]
         for run in (self.small, self.large):
             if run.elections:
                 found.append(f"{run.elections} elections at {run.count:,}")

@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import BaseClient, log_warnings, segment
 from timeball.client.definitions.named_limits import AnyLimit, name_and_key
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import Consistency, LimitList, LimitView, RateLimit
@@ -129,7 +129,9 @@ class LimitCalls(BaseClient):
     async def _update_limit(self, limit: AnyLimit, key: object, **fields: Any) -> LimitView:
         name, text = name_and_key(limit, key)
         body = encode_request(messages.LimitUpdate(key=text, **fields))
-        return await self._call(HttpCall("PATCH", _path(name), LimitView, body))
+        view: LimitView = await self._call(HttpCall("PATCH", _path(name), LimitView, body))
+        log_warnings(list(view.warnings))
+        return view
 
 
 def _path(name: str) -> str:

@@ -75,6 +75,8 @@ class LimitView(Answer, frozen=True, kw_only=True):
     """The due executions that it stops. Null if the responding node cannot reach the leader."""
     used: int | None = None
     """Of a key with a rate: how much of it is taken."""
+    warnings: tuple[str, ...] = ()
+    """In the response to a change: why it may not have the intended effect."""
 
 
 class LimitList(Answer, frozen=True):
@@ -88,8 +90,9 @@ class LimitList(Answer, frozen=True):
 class LimitWait(Answer, frozen=True):
     """A key of a limit that stops a due execution.
 
-    `reason` is "undeclared", "paused", "cost_too_high", "held", "max_concurrency", "rate_limit" or
-    "earlier_jobs". For a limit that the caller's API key was not given, only `text` is set.
+    `reason` is "undeclared", "paused", "cost_too_high", "held", "max_concurrency", "rate_limit",
+    "too_many_keys" or "earlier_jobs". For a limit that the caller's API key was not given, only
+    `text` is set.
     """
 
     name: str

@@ -78,6 +78,9 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     batch: Batch | None = None
     """Set if the job may share its call with others that have the same task and `batch`. If so,
     the expiry of this lease or a timeout uses no attempt."""
+    batch_group: int = 0
+    """Within one response, equal for the batch jobs that have the same keys of named limits. Only
+    those may share a call."""
 
 
 Instruction = Literal["quiet", "terminate"]
@@ -102,6 +105,9 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     `repeated_expiries` has the tokens of those among them that were claimed and released since.
 
     `other_apps` responds to `Prefer: apps`. It names the other apps that enqueued these jobs.
+
+    `start_within_ms` is set if some of these reserved leases use a rate or a named limit. Release
+    those that have no slot this long after they have arrived and are due.
     """
 
     request_id: str
@@ -113,6 +119,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     now_ms: int = 0
     repeated_expiries: tuple[int, ...] = ()
     other_apps: tuple[str, ...] = ()
+    start_within_ms: int | None = None
 
 
 class Hold(Request, frozen=True, omit_defaults=True):

@@ -39,7 +39,7 @@ def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
         if (batch := delivery.batch) is None or delivery.task not in batch_tasks:
             groups.append([lease])
             continue
-        key = (delivery.task, batch, delivery.timeout_ms)
+        key = (delivery.task, batch, delivery.batch_group, delivery.timeout_ms)
         group = growing.get(key)
         if group is None or len(group) >= batch.size or stored_bytes[key] >= MAX_STORED_BYTES:
             group = growing[key] = []

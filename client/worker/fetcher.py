@@ -8,6 +8,9 @@ become fewer and larger. An idle queue has a single open claim.
 Each claim names its *share*: what the slots get through at once. The leader divides anything beyond
 that among the waiting workers. A worker that prefetches also accepts executions ahead of their due
 time; see `upcoming`.
+
+A limit counts a job soon after its lease. So such a job is released if it gets no slot within the
+time that its response allows, and the prefetch shrinks to what the slots get through in that time.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.tasks import TaskRoute
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
+from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.batches import with_calls
 from timeball.client.worker.lease import Lease, leases_of
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
@@ -53,6 +57,8 @@ _SHARE_S = 0.01
 """A claim's share is what the slots get through in this time."""
 _AHEAD_S = 0.06
 """About how long before their due time executions are delivered ahead."""
+_START_WITHIN_PART = 0.5
+"""Jobs with limits are prefetched for this part of the time in which they must start."""
 _CHECK_MS = 10
 """How often a buffer that is not empty is checked."""
 _MAX_OFFER_INTERVAL_MS = 1_000
@@ -146,6 +152,8 @@ class Fetcher:
         self._requested = 0
         self._may_prefetch = False
         """Whether the latest response allowed adaptive prefetch."""
+        self._start_within_ms: int | None = None
+        """That of the latest response with executions."""
         self._queue_was_empty = False
         self._failures = 0
         self._refill_scheduled = False
@@ -207,6 +215,9 @@ class Fetcher:
         prefetch = self._prefetch
         if prefetch is None and self._may_prefetch:
             prefetch = self.slots.estimator.prefetch()
+        if prefetch and self._start_within_ms is not None:
+            within_s = _START_WITHIN_PART * self._start_within_ms / 1_000
+            return min(prefetch, self.slots.estimator.started_within(within_s))
         return prefetch or 0
 
     def _refill(self) -> None:
@@ -315,6 +326,7 @@ class Fetcher:
         self._adapt_open_claims(claim, claimed, now_ms - sent_ms)
         if leases:
             self._shared.counts["claimed"] += len(leases)
+            self._start_within_ms = claimed.start_within_ms
         self._instructed(claimed.instruction)
         for app in claimed.other_apps:
             if app not in self._logged_apps and len(self._logged_apps) < MAX_BATCH:
@@ -366,7 +378,15 @@ class Fetcher:
 
     def _run(self, leases: list[Lease], claimed: Claimed) -> None:
         leases = self._redeliveries.admit(leases, claimed, self)
-        self.slots.add(with_calls(leases, self._batch_tasks) if self._batch_tasks else leases)
+        if self._batch_tasks:
+            leases = with_calls(leases, self._batch_tasks)
+        self.slots.add(leases)
+        if claimed.start_within_ms is not None and leases and self.slots.buffer:
+            within_s = claimed.start_within_ms / 1_000
+            start_by_s = clock_of(self._loop)() + within_s
+            for lease in leases:
+                lease.start_by_s = start_by_s
+            self._loop.call_later(within_s, self._release_if_buffered, leases[-1])
         if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)
 
@@ -387,6 +407,16 @@ class Fetcher:
             self._max_open += (self._max_open < limit) - (self._max_open > limit)
 
     # --- not hoarding ------------------------------------------------------------------------
+
+    def _release_if_buffered(self, lease: Lease) -> None:
+        if not (self._stopped or lease.slot_taken_s) and lease in self.slots.buffer:
+            self._give_up_prefetch()
+            self.wake()
+
+    def _give_up_prefetch(self) -> None:
+        self.slots.estimator.reset()
+        self._cancel_claims()
+        self.release_buffer()
 
     def _schedule_check(self, delay_ms: int) -> None:
         self._finished_at_check = self.slots.finished
@@ -415,9 +445,7 @@ class Fetcher:
         if waited_ms < MAX_BUFFER_MS or draining or paused:
             self._schedule_check(_CHECK_MS)
         elif self._prefetch is None:
-            slots.estimator.reset()
-            self._cancel_claims()
-            self.release_buffer()
+            self._give_up_prefetch()
         elif oldest.reserved:
             # An explicit prefetch is kept until a heartbeat reveals an idle worker.
             self._keeper.beat_by(oldest, now_ms)

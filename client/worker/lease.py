@@ -49,7 +49,8 @@ class Lease:
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "call", "cancellable", "context",
         "deadline_ms", "delivery", "extended_ms", "finished", "handler", "left_ms",
         "limit_ms", "needs_store", "paused_ms", "pauses", "progress_due_ms", "queue", "reserved",
-        "slot_taken_s", "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
+        "slot_taken_s", "start_by_s", "started", "started_wall_ms", "stored_bytes", "task",
+        "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -69,6 +70,8 @@ class Lease:
         """Set when it takes a slot, unless it is routed only inside middleware."""
         self.call: BatchCall | None = None
         """The call that it shares with other jobs, until it is reported."""
+        self.start_by_s = 0.0
+        """If it uses a limit and is buffered, the time after which it must not get a slot."""
         self.slot_taken_s = 0.0
         self.began_s = 0.0
         self.started = False

@@ -182,6 +182,9 @@ class Slots:
         if self._rejoining or (self._aside and ended in self._aside):
             return None
         lease = self._pop()
+        while lease is not None and 0.0 < lease.start_by_s < now_s:  # the fetcher's timer is late
+            self._loop.call_soon_threadsafe(self._release, lease)
+            lease = self._pop()
         if lease is not None:
             lease.slot_taken_s = now_s
             self.running[lease] = None
@@ -221,6 +224,11 @@ class Slots:
         following.slot_taken_s = self._clock()
         self.running[following] = None
         self._launch(following)
+
+    def _release(self, lease: Lease) -> None:
+        for one in lease.leases():
+            self._env.reporter.release(one)
+        self.on_capacity()
 
     def _pop(self) -> Lease | None:
         try:

@@ -14,6 +14,7 @@ from timeball.cluster.dispatch.claims.roster import Profile
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
+from timeball.cluster.dispatch.leases.buffering import is_recalled
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease
 from timeball.cluster.dispatch.rosters import Rosters
 from timeball.cluster.dispatch.scheduler import Scheduler
@@ -84,6 +85,7 @@ class Dispatcher:
         self._scheduler = Scheduler(self._context, self._wall_clock_ms)
         self._scheduler.start()
         self._workflows = WorkflowDriver(self._context)
+        self._scheduler.limits.gates.request_entry = self._workflows.request_entry
         self._workflows.check()
 
     def stop(self) -> None:
@@ -213,7 +215,14 @@ class Dispatcher:
                 return replace(beat, verdict="extended", cleans_up=not execution.cleans_up)
             if execution.is_paused:  # a worker of any release gives up a lease that is wanted
                 return replace(beat, wanted=buffered, paused=True)
-            if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):
+            if (
+                buffered
+                and beat.verdict == "extended"
+                and (
+                    scheduler.claims.wants(execution)
+                    or is_recalled(self._state, execution, scheduler.now_ms())
+                )
+            ):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat
 
@@ -272,7 +281,8 @@ class Dispatcher:
 
     def waiting_by_key(self, limit: str) -> dict[str, int]:
         """Like `waiting_by_limit`, for the keys of one limit. Each waits for one key at a time."""
-        return {} if self._scheduler is None else self._scheduler.limits.gates.waiting_by_key(limit)
+        scheduler = self._scheduler
+        return {} if scheduler is None else scheduler.limits.gates.table.waiting_by_key(limit)
 
     def waiting_for_limits(self, queue: str) -> int:
         """Return how many due executions of a queue wait for a named limit."""

@@ -27,8 +27,12 @@ class WorkflowDriver:
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
         state = self._context.state
-        has_work = state.workflows.busy or state.durable.abandoned
-        if has_work and not (self._proposed or self._closed):
+        if state.workflows.busy or state.durable.abandoned:
+            self.request_entry()
+
+    def request_entry(self) -> None:
+        """Propose an entry, unless one is on its way."""
+        if not (self._proposed or self._closed):
             self._proposed = True
             self._context.commit.propose(ContinueWorkflows()).add_done_callback(self._on_result)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable
 
 from timeball.client import messages
@@ -25,8 +26,10 @@ _REASONS = {
     "held": "is held",
     "max_concurrency": "is at its limit of running jobs",
     "rate_limit": "is at its rate limit",
+    "too_many_keys": "is new, and the limit has no memory for more keys until others run out",
     "earlier_jobs": "serves earlier jobs first",
 }
+_NAMED_KEYS = 3
 _HIDDEN = LimitWait("", "", "", None, "It waits for a limit that the caller was not given")
 
 
@@ -63,6 +66,26 @@ def overridden_settings(override: Override) -> tuple[str, ...]:
     """Return the names of the settings that an override replaces."""
     is_set = {"max_concurrency": override.max_concurrency != -1, "rate_limit": override.rate_limit}
     return tuple(name for name, value in is_set.items() if value)
+
+
+def unreached_keys(services: Services, name: str, change: Override) -> tuple[str, ...]:
+    """Return a warning if keys have their own value for a setting that a whole limit has got."""
+    sets_places, sets_rate = change.max_concurrency != -1, change.rate_limit is not None
+    keys = [
+        key
+        for key, own in services.state.limits.overrides.get(name, {}).items()
+        if (sets_places and own.max_concurrency != -1) or (sets_rate and own.rate_limit)
+    ]
+    if not keys:
+        return ()
+    count = "1 key with its" if len(keys) == 1 else f"{len(keys):,} keys with their"
+    named = ", ".join(map(repr, heapq.nsmallest(_NAMED_KEYS, keys)))
+    more = " and others" if len(keys) > _NAMED_KEYS else ""
+    text = (
+        f"This change does not apply to {count} own allowance: {named}{more}. Change each key that"
+        f" `timeball limits keys {name} --overridden` lists, or pause or hold the whole limit."
+    )
+    return (text,)
 
 
 def visible_uses(call: ScopedCall, uses: Iterable[LimitUse]) -> tuple[messages.LimitUse, ...]:

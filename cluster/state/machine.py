@@ -189,6 +189,7 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if store.level != operation.current or operation.level <= store.level:
         return False
     store.level = operation.level
+    store.limits.adopt_level(store.level)
     if operation.current < feature_levels.RATE_WINDOWS <= operation.level:
         queues.drop_default_bursts(store)
     if operation.current < feature_levels.WAIT_RULES <= operation.level:

@@ -134,7 +134,6 @@ class Store:
         """The queues whose settings are not the default."""
         self.start_windows = 0
         """How many of them have a `StartWindow`."""
-        self.limits = NamedLimits()
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.store_uses: dict[tuple[str, str], StoreUse] = {}
@@ -159,6 +158,7 @@ class Store:
         Tables and workflows store it for the effects that follow later. It is empty otherwise.
         """
         self.memory = MemoryAccount()
+        self.limits = NamedLimits(self.memory)
         self.workflows = Workflows(self.memory)
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
@@ -284,7 +284,7 @@ class Store:
             self.keys.size
             + self.requests.size
             + WINDOW_BYTES * self.start_windows
-            + self.limits.size
+            + (self.limits.counted_bytes if self.limits.size else 0)
             + self.claims.size
             + self.receipts.size
             + self.declarations.size

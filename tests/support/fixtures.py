@@ -201,3 +201,4 @@ def set_release(cluster, level):
     """Make a virtual cluster act like a release whose highest feature level is `level`."""
     state = cluster._node.group.state
     state.supported_level = state._store.level = level
+    state.limits.adopt_level(level)

@@ -33,6 +33,7 @@ from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
+from timeball.cluster.dispatch.leases.buffering import start_within_ms
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.services.node import PARTLY_APPLIED
@@ -89,7 +90,8 @@ class _PendingClaim(Deferred):
         granted = deliveries(
             leases, self._format, steps_by_job, self._services.now_ms, self._call, self._loads
         )
-        counts = expiries(leases)
+        counts, state = expiries(leases), self._services.state
+        within_ms = start_within_ms(state, self._claim.queue, leases) if reserved else None
         return HandlerResult(
             message=_Claimed(
                 self._request_id,
@@ -101,6 +103,7 @@ class _PendingClaim(Deferred):
                 now_ms,
                 repeated_expiries(leases, counts) if counts else (),
                 _other_apps(leases, self._claim.apps) if self._claim.apps else (),
+                within_ms,
             ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )

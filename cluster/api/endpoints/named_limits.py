@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import re
 from typing import Any
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
@@ -17,11 +19,12 @@ from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply, boo
 from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.errors.rejections import BEYOND_LIMITS
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.services.named_limits import limit_view
+from timeball.cluster.dispatch.leases.buffering import MAX_UNSTARTED_MS
+from timeball.cluster.services.named_limits import limit_view, unreached_keys
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import stored_rate
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.named_limits import MAX_HOLD_MS, MAX_LIMITS
+from timeball.cluster.state.schema.named_limits import MAX_HOLD_MS, MAX_LIMITS, Override
 from timeball.cluster.state.schema.operations import ConfigureLimit, DeleteLimit, HoldLimit
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import RateLimit
@@ -137,9 +140,14 @@ async def update_limit(call: ApiCall) -> LimitView:
             paused = True
     change = ConfigureLimit(name, body.key, places, rate, paused, body.reset)
     _check(name, await Write(call, ChangeStatus).propose(change))
+    if body.paused is True:
+        await _outlast_unstarted_leases(call.services)
     if paused is False:
         await Write(call, ChangeStatus, 1).propose(HoldLimit(name, body.key, shorten=True))
-    return _view(call.services, name, body.key)
+    warnings = (
+        unreached_keys(call.services, name, Override(places, rate)) if body.key is None else ()
+    )
+    return replace(_view(call.services, name, body.key), warnings=warnings)
 
 
 @endpoints.post(
@@ -161,7 +169,15 @@ async def hold_limit(call: ApiCall) -> LimitView:
     until_ms = 0 if body.until is None else parse_timestamp(body.until, "until")
     delay_ms = min(body.delay_ms or 0, MAX_HOLD_MS)
     _check(name, await call.propose(HoldLimit(name, body.key, until_ms, delay_ms)))
-    return _view(call.services, name, body.key)
+    view = _view(call.services, name, body.key)
+    await _outlast_unstarted_leases(call.services)
+    return view
+
+
+async def _outlast_unstarted_leases(services: Services) -> None:
+    """Wait until no worker may start a job that it has leased before a hold or a pause."""
+    if services.state.limits.shares:
+        await asyncio.sleep(MAX_UNSTARTED_MS / 1_000)
 
 
 @endpoints.delete(
@@ -240,7 +256,10 @@ def _check(name: str, status: ChangeStatus) -> None:
     if status is ChangeStatus.FULL:
         raise cluster_full(f"the cluster has {MAX_LIMITS:,} named limits: delete some of them")
     if status is ChangeStatus.NO_MEMORY:
-        raise cluster_full("the memory budget is full: clear other keys, or let jobs finish")
+        raise cluster_full(
+            "there is no memory for this key: clear other keys, let jobs finish, or give the"
+            " nodes more memory"
+        )
     if status is ChangeStatus.INVALID:
         raise InvalidRequest.at("body", BEYOND_LIMITS)
 

@@ -156,6 +156,7 @@ def deliveries(
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
     contexts = StepContexts(form, loads_values) if steps_by_job else None
+    groups: dict[object, int] = {}
     nominal_ms, id_ending = -1, ""
     policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
     for lease in leases:
@@ -171,6 +172,7 @@ def deliveries(
         options = execution.job.options
         step = steps_by_job.get(execution.job.id) if steps_by_job else None
         table = execution.table
+        batch = None if options is NO_OPTIONS else _shared_batch(execution)
         delivery = _Delivery(
             identity,
             job_id,
@@ -188,10 +190,16 @@ def deliveries(
             None if contexts is None or step is None else contexts.render(step[0], step[1]),
             policy.non_retryable_errors,
             None if table is None else delivered_table(execution, form, now_ms(), caller),
-            None if options is NO_OPTIONS else _shared_batch(execution),
+            batch,
+            0 if batch is None else _batch_group(execution, groups),
         )
         rendered.append(delivery)
     return rendered
+
+
+def _batch_group(execution: Execution, groups: dict[object, int]) -> int:
+    keys = tuple([(use.limit, use.key) for use in options_of(execution).limits])
+    return groups.setdefault(keys, len(groups))
 
 
 def _shared_batch(execution: Execution) -> messages.Batch | None:

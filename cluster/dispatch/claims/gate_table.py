@@ -1,4 +1,4 @@
-"""The gates that are in use, and the shares of named limits that claims in flight have.
+"""The gates that are in use, what waits at them, and what fits beside the claims in flight.
 
 An execution that is leased ahead has no lane, so this alone decides whether its limits allow that.
 """
@@ -10,8 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lanes import Gate, Gathering, Lane, Needs, QueueLanes
+from timeball.cluster.dispatch.claims.lanes import (
+    Gate,
+    Gathering,
+    Lane,
+    LaneEntry,
+    Needs,
+    QueueLanes,
+)
+from timeball.cluster.state.indexes import named_limits
+from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, limits_of
 from timeball.cluster.state.schema.named_limits import LimitKey, LimitUse, Uses
 
@@ -27,6 +37,10 @@ class GateTable:
         self.keyed: dict[str, dict[str, Gate]] = {}
         """The gates by key: for each named limit, and for each queue."""
         self.bound: dict[Execution, list[tuple[Gate, int]]] = {}
+        self._bound_uses: dict[str, int] = {}
+        """By limit, the shares in `bound`. Each may add a key to the state."""
+        self.waiting: dict[str, int] = {}
+        """By named limit, the executions of the lanes that wait at its gates."""
         self._count = 0
 
     def gate(self, name: str, key: str, is_named: bool) -> Gate:
@@ -62,6 +76,21 @@ class GateTable:
         lane.key_gate, lane.batch = key_gate, batch
         return lane
 
+    def new_ticket(self, execution: Execution, name: str, uses: Uses) -> Lane:
+        """Like `new_lane`, for an `ACQUIRE` of a running lease."""
+        lane, limits = self.new_lane(name, ((), ""), None, uses, ""), self._state.limits
+        for use in uses:  # those that wait for its own place must not go first
+            allowance = limits.allowance(use.limit, use.key)
+            if allowance is not None and allowance.max_concurrency:
+                lane.is_urgent |= limits.has_place(execution, use.limit, use.key)
+        return lane
+
+    def drop_lane(self, lane: Lane) -> None:
+        """Undo `new_lane`."""
+        for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
+            gate.lanes -= 1
+            self.drop_if_unused(gate)
+
     def drop_if_unused(self, gate: Gate) -> None:
         """Forget a gate that no lane passes and no share is counted in."""
         if gate.lanes or gate.places:
@@ -75,6 +104,74 @@ class GateTable:
         """Return a number that is higher than all before it."""
         self._count += 1
         return self._count
+
+    def note_served(self, entry: LaneEntry) -> None:
+        """Let the lanes of other homes go before those of this entry's."""
+        home = entry.lane.home
+        home.last_served, home.served_uses = self.next_number(), entry.uses
+
+    def waiting_by_key(self, limit: str) -> dict[str, int]:
+        """Count the executions that wait at each key of a limit."""
+        gates = self.named.get(limit, NO_GATES)
+        return {key: gate.waiting for key, gate in gates.items() if gate.waiting}
+
+    def count_waiting(self, lane: Lane, count: int) -> None:
+        """Add executions of a lane to the totals of the gate at which it waits, if any."""
+        gate, queue = lane.gate, lane.queue
+        if gate is None or not count:
+            return
+        gate.waiting += count
+        if gate.is_named:
+            add_count(self.waiting, gate.name, count)
+        if queue is not None and gate.is_named:
+            queue.for_limits += count
+        elif queue is not None and gate is lane.key_gate:
+            queue.for_keys += count
+        elif queue is not None:
+            queue.for_batches += count
+
+    def fits(self, lane: Lane, head: LaneEntry, now_ms: int) -> bool:
+        """Return whether all gates of a lane have capacity for its head, whoever's turn it is."""
+        for place, gate in enumerate(lane.gates):
+            if self._state.limits.obstacle(head.uses[place], now_ms, gate.places, gate.cost):
+                return False
+        return True
+
+    def obstacle(self, lane: Lane, gate: Gate, use: LimitUse, now_ms: int) -> Obstacle | None:
+        """A lane for which no worker is expected must not make others wait for its whole cost."""
+        limits, places, cost = self._state.limits, gate.places, gate.cost
+        if lane.queue is None and lane.head is not None:
+            places -= int(limits.has_place(lane.head.execution, use.limit, use.key))
+        obstacle = limits.obstacle(use, now_ms, places, cost)
+        if obstacle is None or obstacle.reason != named_limits.RATE_LIMIT or lane.is_expected:
+            return obstacle
+        return limits.obstacle(LimitUse(use.limit, use.key), now_ms, places, cost)
+
+    def max_cost(self, gate: Gate) -> int:
+        """Return the highest cost that can ever fit a gate."""
+        allowance = self._state.limits.allowance(gate.name, gate.key)
+        return 0 if allowance is None else allowance.max_cost
+
+    def free_keys(self, limit: str) -> int:
+        """Return how many new keys a limit has memory for, beside the claims in flight."""
+        return self._state.limits.free_keys(limit) - self._bound_uses.get(limit, 0)
+
+    def lacks_memory(self, use: LimitUse, more_keys: int = 0) -> bool:
+        """Like `NamedLimits.lacks_memory`, beside the claims in flight."""
+        return self._state.limits.lacks_memory(use, self._bound_uses.get(use.limit, 0) + more_keys)
+
+    def bind(self, execution: Execution, gates: list[Gate], uses: Uses) -> None:
+        """Count the shares of an execution that is bound to a claim."""
+        self.bound[execution] = reserve(gates, uses)
+        for gate in gates:
+            add_count(self._bound_uses, gate.name, 1)
+
+    def unbind(self, execution: Execution) -> list[tuple[Gate, int]]:
+        """Forget that an execution is bound, and return the shares that the caller must free."""
+        shares = self.bound.pop(execution, [])
+        for gate, _ in shares:
+            add_count(self._bound_uses, gate.name, -1)
+        return shares
 
     def ahead(self, executions: list[Execution], now_ms: int) -> list[Execution]:
         """Return the upcoming executions that their named limits allow now, in whole due times.
@@ -102,6 +199,7 @@ class GateTable:
                 if (
                     (gate is not None and gate.lanes)
                     or limits.is_bucket(use)
+                    or self.lacks_memory(use, len(planned) - 1)
                     or limits.obstacle(use, now_ms, places, cost) is not None
                 ):
                     return [one for one in allowed if one.due_ms < execution.due_ms]
@@ -113,7 +211,7 @@ class GateTable:
         for execution in executions:
             if uses := limits_of(execution):
                 gates = [self.gate(use.limit, use.key, True) for use in uses]
-                self.bound[execution] = reserve(gates, uses)
+                self.bind(execution, gates, uses)
 
 
 def reserve(gates: list[Gate], uses: Sequence[LimitUse]) -> list[tuple[Gate, int]]:

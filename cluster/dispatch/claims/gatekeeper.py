@@ -9,7 +9,7 @@ lapses, because the worker may be busy or gone. For one lane of a queue at a tim
 long after each lapse. A lane that has been sent back and forth between gates also gets reservations
 from the more specific ones while it waits.
 
-A concurrency key has no order of its own and makes no reservations: the ready queue decides.
+A concurrency key makes no reservations, and neither does a limit's memory: see `wake_lines`.
 """
 
 # Compiled with mypyc.
@@ -31,15 +31,15 @@ from timeball.cluster.dispatch.claims.lanes import (
     QueueLanes,
 )
 from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.wake_lines import WakeLines
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.limit_usage import uses_of
 from timeball.cluster.state.apply.queues import is_resumption
 from timeball.cluster.state.indexes import named_limits
 from timeball.cluster.state.indexes.key_holders import key_right
-from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.batches import batch_size
-from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, definition_of, options_of, timeout_of
 from timeball.cluster.state.schema.durable import FOREVER_MS, CheckpointStatus
 from timeball.cluster.state.schema.named_limits import LimitUse, Uses
@@ -49,8 +49,14 @@ EARLIER_JOBS: Final = "earlier_jobs"
 """The reason for a wait whose share fits, but is kept for others."""
 RESERVATION_MS: Final = 1_000
 _MAX_DOUBLINGS: Final = 12
+_MIN_TRIM_INTERVAL_MS: Final = 100
 _MOVES_BEFORE_RESERVATIONS: Final = 2
-_PASSING: Final = (named_limits.MAX_CONCURRENCY, named_limits.RATE_LIMIT, EARLIER_JOBS)
+_PASSING: Final = (
+    named_limits.MAX_CONCURRENCY,
+    named_limits.RATE_LIMIT,
+    EARLIER_JOBS,
+    TOO_MANY_KEYS,
+)
 """The reasons that end without an operator or a hold, as others finish or time passes."""
 
 
@@ -80,16 +86,16 @@ class Gatekeeper:
         self,
         state: StateMachine,
         ready: ReadyWork,
-        has_key: Callable[[Execution], bool],
+        key_capacity: Callable[[Execution], int],
         is_awaited: Callable[[Execution], bool],
         now_ms: int,
     ) -> None:
-        """`has_key` returns whether an execution's concurrency key allows it now, and `is_awaited`
-        whether a claim that could take it is waiting.
+        """`key_capacity` returns how many like an execution its concurrency key allows now, and
+        `is_awaited` whether a claim that could take it is waiting.
         """
         self._state = state
         self._ready = ready
-        self._has_key = has_key
+        self._key_capacity = key_capacity
         self._is_awaited = is_awaited
         self._queues = ready.lanes
         self.table = GateTable(state)
@@ -97,8 +103,12 @@ class Gatekeeper:
         self.entries: dict[Execution, LaneEntry] = {}
         self.tickets: dict[Execution, dict[str, LaneEntry]] = {}
         """By the name of the checkpoint."""
-        self.waiting: dict[str, int] = {}
-        """By named limit, the executions of the lanes that wait at its gates."""
+        self.waiting = self.table.waiting
+        self._lines = WakeLines()
+        self._full_limits: dict[str, Gate] = {}
+        """By limit, the source in `_lines` for the lanes that wait for memory for their keys."""
+        self.request_entry: Callable[[], None] = lambda: None
+        """Has an entry proposed, because only entries forget keys."""
         self.timers: TimingWheel[Gate | Lane | LaneEntry] = TimingWheel(now_ms)
         self._to_move: deque[Lane] = deque()
         self._to_review: OrderedDict[Gate, None] = OrderedDict()
@@ -161,7 +171,7 @@ class Gatekeeper:
         lane.add(entry)
         assert lane.queue is not None
         lane.queue.add(execution.due_ms)
-        self._count_waiting(lane, 1)
+        self.table.count_waiting(lane, 1)
         if (gathering := lane.batch) is not None and lane.gate is gathering.gate:
             is_older = execution.due_ms + gathering.wait_ms < gathering.until_ms
             if is_older or gathering.is_full(lane.size):
@@ -197,17 +207,17 @@ class Gatekeeper:
         It need not wait for the turn of other lanes: they would each get a batch of one.
         """
         head = lane.head
-        if head is None or (lane.key_gate is not None and not self._has_key(head.execution)):
+        if head is None or (lane.key_gate is not None and not self._key_capacity(head.execution)):
             return None
-        return head if self._fits(lane, head, now_ms) else None
+        return head if self.table.fits(lane, head, now_ms) else None
 
     def bind(self, entry: LaneEntry, now_ms: int) -> bool:
         """Bind a head that fits its lane's gates, unless its concurrency key makes it wait."""
         execution, lane = entry.execution, entry.lane
         is_bound = lane.key_gate is not None or self._may_pass_key(execution)
         if is_bound and entry.uses:
-            self.table.bound[execution] = reserve(lane.gates, entry.uses)
-        lane.home.last_served, lane.home.served_uses = self.table.next_number(), entry.uses
+            self.table.bind(execution, lane.gates, entry.uses)
+        self.table.note_served(entry)
         lane.moves = lane.lapses = 0
         self.remove(execution)
         if not is_bound:
@@ -219,30 +229,20 @@ class Gatekeeper:
         job = execution.job
         key = job.options.concurrency_key
         has_lanes = key in self.table.keyed.get(job.queue, NO_GATES)
-        return not key or (not has_lanes and self._has_key(execution))
-
-    def _fits(self, lane: Lane, head: LaneEntry, now_ms: int) -> bool:
-        for place, gate in enumerate(lane.gates):
-            if self._state.limits.obstacle(head.uses[place], now_ms, gate.places, gate.cost):
-                return False
-        return True
+        return not key or (not has_lanes and self._key_capacity(execution) > 0)
 
     def unbind(self, executions: Iterable[Execution]) -> None:
         """Stop counting executions as bound. The state counts those that it leased."""
         for execution in executions if self.table.bound else ():
-            if (shares := self.table.bound.pop(execution, None)) is not None:
-                self._free(shares)
+            self._free(self.table.unbind(execution))
+        if self._full_limits:
+            self.memory_changed()
 
     def obstacle(self, execution: Execution) -> Obstacle | None:
         """Return the key at which an execution's lane waits, as if it only waited for its turn."""
         entry = self.entries.get(execution)
         gate = None if entry is None else entry.lane.gate
         return Obstacle(gate.name, gate.key, EARLIER_JOBS) if gate and gate.is_named else None
-
-    def waiting_by_key(self, limit: str) -> dict[str, int]:
-        """Count the executions that wait at each key of a limit."""
-        gates = self.table.named.get(limit, NO_GATES)
-        return {key: gate.waiting for key, gate in gates.items() if gate.waiting}
 
     def delayed(self, queue: str, now_ms: int) -> set[Needs]:
         """Return the needs of the lanes that wait only for time to pass, or for others to end."""
@@ -251,7 +251,7 @@ class Gatekeeper:
             if lane.queue is totals and lane.head is not None and not lane.is_offered:
                 obstacles = self._state.limit_obstacles(lane.head.execution, now_ms)
                 is_passing = {one.reason for one in obstacles} <= set(_PASSING)
-                if is_passing and self._has_key(lane.head.execution):
+                if is_passing and self._key_capacity(lane.head.execution):
                     found.add(lane.needs)
         return found
 
@@ -261,11 +261,7 @@ class Gatekeeper:
         """Return the lane that keeps a lease's place in line. It is offered in its turn."""
         tickets = self.tickets.setdefault(execution, {})
         if name not in tickets:
-            lane, limits = self.table.new_lane(name, ((), ""), None, uses, ""), self._state.limits
-            for use in uses:  # those that wait for its own place must not go first
-                allowance = limits.allowance(use.limit, use.key)
-                if allowance is not None and allowance.max_concurrency:
-                    lane.is_urgent |= limits.has_place(execution, use.limit, use.key)
+            lane = self.table.new_ticket(execution, name, uses)
             order = (-definition_of(execution).priority, now_ms, execution.sequence)
             tickets[name] = LaneEntry(execution, lane, order, uses)
             lane.add(tickets[name])
@@ -278,10 +274,7 @@ class Gatekeeper:
         for name, entry in list(self.tickets[execution].items()):
             known = None if table is None else table.checkpoints.get(name)
             if known is not None and known.status is not CheckpointStatus.PENDING:
-                entry.lane.home.last_served, entry.lane.home.served_uses = (
-                    self.table.next_number(),
-                    entry.uses,
-                )
+                self.table.note_served(entry)
                 self._remove(entry)
             elif execution.state not in HELD:
                 self._remove(entry)
@@ -296,6 +289,11 @@ class Gatekeeper:
         """Note that a concurrency key, or with None each one of a queue, may allow more."""
         self._changed(self.table.keyed.get(queue), key)
 
+    def memory_changed(self) -> None:
+        """Note that limits may have memory for more keys."""
+        for source in self._full_limits.values():
+            self._to_review[source] = None
+
     def _changed(self, gates: dict[str, Gate] | None, key: str | None) -> None:
         if gates is not None and key is None:
             self._sweeps.append(list(gates.values())[::-1])
@@ -309,10 +307,12 @@ class Gatekeeper:
             if isinstance(item, Gate):
                 item.timer = None
                 self._to_review[item] = None
+                if self._full_limits.get(item.name) is item:
+                    self.request_entry()
             elif isinstance(item, Lane):
                 self._lapse(item)
             elif self.remove(item.execution):
-                if uses := uses_of(item.execution, now_ms):
+                if uses := uses_of(item.execution, now_ms, self._state.level):
                     self.add(item.execution, uses, now_ms)
                 else:
                     self._offers[item.execution] = None
@@ -353,13 +353,17 @@ class Gatekeeper:
         if gate.timer is not None:
             self.timers.cancel(gate.timer)
             gate.timer = None
-        if gate.aside and (not gate.is_named or self._max_cost(gate) != gate.aside_above):
+        if self._full_limits.get(gate.name) is gate:
+            return self._review_memory(gate, now_ms)
+        if gate in self._lines.by_source:
+            return self._wake(gate, self._key_capacity, now_ms)
+        if gate.aside and (not gate.is_named or self.table.max_cost(gate) != gate.aside_above):
             for aside in list(gate.aside):
                 self._restart(aside)
         lane = gate.first()
         if lane is None:
             return False
-        obstacle = self._obstacle(lane, gate, lane.use_of(gate), now_ms)
+        obstacle = self.table.obstacle(lane, gate, lane.use_of(gate), now_ms)
         if obstacle is not None and obstacle.reason != named_limits.COST_TOO_HIGH:
             if obstacle.until_ms:
                 gate.timer = self.timers.insert(obstacle.until_ms, gate)
@@ -368,22 +372,41 @@ class Gatekeeper:
         self._move(lane, gate, now_ms)
         return True
 
+    def _review_memory(self, source: Gate, now_ms: int) -> bool:
+        if source not in self._lines.by_source:
+            del self._full_limits[source.name]
+            return False
+        at_ms = max(self._state.limits.next_check_ms, now_ms + _MIN_TRIM_INTERVAL_MS)
+        free = self.table.free_keys(source.name)
+        source.timer = self.timers.insert(at_ms, source) if free <= 0 else None
+        return self._wake(source, lambda _: free, now_ms)
+
+    def _wake(self, source: Gate, capacity: Callable[[Execution], int], now_ms: int) -> bool:
+        woken = self._lines.begin_turns(source, capacity)
+        for lane in woken:
+            self._leave_gate(lane)
+            self._move(lane, None, now_ms)
+        return bool(woken)
+
+    def _end_turn(self, lane: Lane, waits_at: Gate | None) -> None:
+        if (source := self._lines.end_turn(lane, waits_at)) is not None:
+            self._to_review[source] = None
+
     def _move(self, lane: Lane, left: Gate | None, now_ms: int) -> None:
         """Offer a lane's head, or make the lane wait. It has just had its turn at `left`."""
         assert lane.head is not None
         if self._gathers(lane, now_ms):
             return
         if left is not None and lane.queue is not None and self._is_awaited(lane.head.execution):
-            lane.queue.claimed.add(
-                lane.needs
-            )  # also if another gate stops it: it needs reservations
+            # Also if another gate stops it: it needs reservations.
+            lane.queue.claimed.add(lane.needs)
         if not self._passes(lane, left, now_ms):
             return
         lane.is_offered = True
-        if lane.queue is None or (left is not None and _is_expected(lane)):
+        if lane.queue is None or (left is not None and lane.is_expected):
             self._reserve(lane, lane.gates, lane.head.uses, now_ms)
             for _ in range(lane.batch_count - 1 if lane.reserved_shares else 0):
-                if not self._fits(lane, lane.head, now_ms):
+                if not self.table.fits(lane, lane.head, now_ms):
                     break
                 lane.reserved_shares += reserve(lane.gates, lane.head.uses)
         if lane.queue is not None:
@@ -409,13 +432,14 @@ class Gatekeeper:
         assert head is not None
         reserved = lane.reserved_shares
         self._withdraw_reservation(lane)
-        if lane.key_gate is not None and not self._has_key(head.execution):
+        if lane.key_gate is not None and not self._key_capacity(head.execution):
             self._wait(lane, lane.key_gate, aside=True)
+            self._lines.add(lane, lane.key_gate)
             return False
         closed: Gate | None = None
         is_passing, open_gates = True, []
         for place, gate in enumerate(lane.gates):
-            obstacle = self._obstacle(lane, gate, head.uses[place], now_ms)
+            obstacle = self.table.obstacle(lane, gate, head.uses[place], now_ms)
             reason = "" if obstacle is None else obstacle.reason
             if reason == named_limits.COST_TOO_HIGH:
                 self._put_aside(lane, head, gate, now_ms)
@@ -429,40 +453,40 @@ class Gatekeeper:
             if closed is None or gate.lanes < closed.lanes:
                 closed = gate
         if closed is None:
-            return True
+            return self._has_memory(lane, head)
         lane.moves += int(left is not None)
-        if lane.moves >= _MOVES_BEFORE_RESERVATIONS and is_passing and _is_expected(lane):
+        if lane.moves >= _MOVES_BEFORE_RESERVATIONS and is_passing and lane.is_expected:
             kept = [gate for gate in open_gates if gate.lanes <= closed.lanes]
             self._reserve(lane, kept, [lane.use_of(gate) for gate in kept], now_ms)
         self._wait(lane, closed, aside=False)
         return False
 
-    def _obstacle(self, lane: Lane, gate: Gate, use: LimitUse, now_ms: int) -> Obstacle | None:
-        """A lane for which no worker is expected must not make others wait for its whole cost."""
-        limits, places, cost = self._state.limits, gate.places, gate.cost
-        if lane.queue is None and lane.head is not None:
-            places -= int(limits.has_place(lane.head.execution, use.limit, use.key))
-        obstacle = limits.obstacle(use, now_ms, places, cost)
-        if obstacle is None or obstacle.reason != named_limits.RATE_LIMIT or _is_expected(lane):
-            return obstacle
-        return limits.obstacle(LimitUse(use.limit, use.key), now_ms, places, cost)
+    def _has_memory(self, lane: Lane, head: LaneEntry) -> bool:
+        """Return whether the keys of a lane can be stored. If not, make it wait."""
+        for place, gate in enumerate(lane.gates):
+            if self.table.lacks_memory(head.uses[place]):
+                gate.aside_above = -1  # so that any change of this key moves the lane too
+                self._wait(lane, gate, aside=True)
+                source = self._full_limits.setdefault(gate.name, Gate(gate.name, "", False, 0))
+                self._lines.add(lane, source)
+                self._to_review[source] = None  # for its timer
+                return False
+        return True
 
     def _put_aside(self, lane: Lane, head: LaneEntry, gate: Gate, now_ms: int) -> None:
         """Let a head whose cost can never fit wait where it holds up no other execution."""
         if lane.queue is None or lane.has_one_cost:
-            gate.aside_above = self._max_cost(gate)
+            max_cost = self.table.max_cost(gate)
+            gate.aside_above = -1 if gate.aside and gate.aside_above != max_cost else max_cost
             self._wait(lane, gate, aside=True)
         else:
             self.remove(head.execution)
             self.add(head.execution, head.uses, now_ms, True, lane.key_gate is not None)
 
-    def _max_cost(self, gate: Gate) -> int:
-        allowance = self._state.limits.allowance(gate.name, gate.key)
-        return 0 if allowance is None else allowance.max_cost
-
     def _wait(self, lane: Lane, gate: Gate, *, aside: bool) -> None:
+        self._end_turn(lane, None if aside else gate)
         lane.gate, lane.stay = gate, self.table.next_number()
-        self._count_waiting(lane, lane.size)
+        self.table.count_waiting(lane, lane.size)
         if lane.queue is not None:
             lane.queue.waiting_at(gate)[lane] = None
         if aside:
@@ -475,11 +499,12 @@ class Gatekeeper:
 
     def _leave_gate(self, lane: Lane) -> None:
         if (gate := lane.gate) is not None:
-            self._count_waiting(lane, -lane.size)
+            self.table.count_waiting(lane, -lane.size)
             if lane.queue is not None:
                 del lane.queue.waiting_at(gate)[lane]
             lane.gate, lane.stay = None, 0
             gate.forget(lane)
+            self._lines.discard(lane)
             if gate.timer is not None and not gate.is_named:
                 self.timers.cancel(gate.timer)
                 gate.timer = None
@@ -489,6 +514,7 @@ class Gatekeeper:
         if lane.gate is not None and lane.gate.line:
             self._to_review[lane.gate] = None
         self._leave_gate(lane)
+        self._end_turn(lane, None)
         self._withdraw_reservation(lane)
         if lane.is_offered and lane.queue is not None and lane.head is not None:
             lane.queue.withdraw(lane)
@@ -497,20 +523,6 @@ class Gatekeeper:
         lane.is_offered = False
         if not self._to_move or self._to_move[-1] is not lane:
             self._to_move.append(lane)
-
-    def _count_waiting(self, lane: Lane, count: int) -> None:
-        gate, queue = lane.gate, lane.queue
-        if gate is None or not count:
-            return
-        gate.waiting += count
-        if gate.is_named:
-            add_count(self.waiting, gate.name, count)
-        if queue is not None and gate.is_named:
-            queue.for_limits += count
-        elif queue is not None and gate is lane.key_gate:
-            queue.for_keys += count
-        elif queue is not None:
-            queue.for_batches += count
 
     # Reservations.
 
@@ -550,7 +562,7 @@ class Gatekeeper:
         if entry is lane.head:
             self._restart(lane)
         lane.remove(entry)
-        self._count_waiting(lane, -1)
+        self.table.count_waiting(lane, -1)
         if queue is None:
             tickets = self.tickets[entry.execution]
             del tickets[str(lane.kind)]
@@ -563,9 +575,7 @@ class Gatekeeper:
             if lane.size:
                 return
             del self._lanes[lane.kind]
-        for gate in lane.gates if lane.key_gate is None else [*lane.gates, lane.key_gate]:
-            gate.lanes -= 1
-            self.table.drop_if_unused(gate)
+        self.table.drop_lane(lane)
 
     def close(self) -> None:
         """Break the reference cycles now, because the garbage collector rarely visits old ones."""
@@ -575,9 +585,5 @@ class Gatekeeper:
             queue.offers.clear()
             queue.waiting.clear()
         self._lanes.clear()
+        self._lines.clear()
         self.entries.clear()
-
-
-def _is_expected(lane: Lane) -> bool:
-    """Whether a worker will probably take the lane's head as soon as it is offered."""
-    return lane.queue is None or lane.needs in lane.queue.claimed

@@ -78,7 +78,7 @@ class Gate:
         self.aside: dict[Lane, None] | None = None
         """The lanes that wait without holding up those behind them."""
         self.aside_above = 0
-        """The highest cost that fitted when a lane was last put aside for its cost."""
+        """The highest cost that fitted when a lane was last put aside for its cost, or -1."""
         self.waiting = 0
         """The executions of the lanes in `line` and `aside`."""
         self.timer: Timer | None = None
@@ -275,6 +275,11 @@ class Lane:
     def batch_count(self) -> int:
         """The most executions that go with its head, including that."""
         return 1 if self.batch is None else min(self.size, self.batch.size)
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether a worker will probably take its head as soon as that is offered."""
+        return self.queue is None or self.needs in self.queue.claimed
 
     def rank(self) -> Rank:
         """Return its place at a gate: by urgency, priority, `home.last_served` and due time."""

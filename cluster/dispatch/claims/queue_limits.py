@@ -181,7 +181,9 @@ class QueueLimits:
             name: QueueLimiter(state, name) for name in state.configured
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
-        self.gates = Gatekeeper(state, ready, self._has_key, self._is_awaited, max(now_ms(), 0))
+        self.gates = Gatekeeper(
+            state, ready, self._key_capacity, self._is_awaited, max(now_ms(), 0)
+        )
         self.order = KeyOrder(self.gates.key_changed)
         self._index = state.applied_index
         """The latest entry whose changes of named limits are known."""
@@ -203,7 +205,8 @@ class QueueLimits:
                 now_ms = now_ms or self._now_ms()
                 if job.options.hold_key:
                     self.order.add(execution)
-                if (uses := uses_of(execution, now_ms)) or batch_size(execution) > 1:
+                uses = uses_of(execution, now_ms, self._state.level)
+                if uses or batch_size(execution) > 1:
                     if job.queue not in self._limiters:
                         self._limiters[job.queue] = QueueLimiter(self._state, job.queue)
                     self.gates.add(execution, uses, now_ms)
@@ -352,6 +355,7 @@ class QueueLimits:
             self._index = state.applied_index
             for limit, key in state.limits.changed:
                 gates.limit_changed(limit, key)
+            gates.memory_changed()
         ended: dict[QueueLimiter, list[Execution]] = {}
         for record in touched if self._limiters or gates.tickets else ():
             if type(record) is not Execution:
@@ -395,13 +399,13 @@ class QueueLimits:
         self.gates.close()
         self._limiters.clear()
 
-    def _has_key(self, execution: Execution) -> bool:
+    def _key_capacity(self, execution: Execution) -> int:
         job = execution.job
         limiter = self._limiters.get(job.queue)
         key = job.options.concurrency_key
         if limiter is not None and limiter.orders(job) and self.order.is_behind(execution):
-            return False
-        return limiter is None or limiter.key_capacity(key, key_right(execution)) > 0
+            return 0
+        return _UNBOUNDED if limiter is None else limiter.key_capacity(key, key_right(execution))
 
     def _is_awaited(self, execution: Execution) -> bool:
         limiter = self._limiters[execution.job.queue]

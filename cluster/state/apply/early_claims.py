@@ -24,7 +24,11 @@ def claim_early(store: Store, operation: EarlyClaim) -> int:
     if execution is None or execution.job.queue != operation.queue or store.durable.shortages:
         return 0
     job, now_ms = execution.job, store.log_time_ms
-    if execution.due_ms > now_ms or job.options.batch is not None or uses_of(execution, now_ms):
+    if (
+        execution.due_ms > now_ms
+        or job.options.batch is not None
+        or uses_of(execution, now_ms, store.level)
+    ):
         return 0
     return leases.claim(store, replace(claim, executions=[(job.id, execution.nominal_ms)]))[0]
 

@@ -5,6 +5,9 @@ A start pays the costs of its job. Every lease takes a place of each key, also a
 
 An `ACQUIRE` checkpoint adds uses. It is granted to the running lease if they fit and it has its
 turn. Otherwise the execution suspends, and its next lease is admitted together with them.
+
+A clean-up has a deadline, and may have to free what others wait for. So its lease uses only an
+`ACQUIRE` that the clean-up itself waits for.
 """
 
 # Compiled with mypyc.
@@ -15,7 +18,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import queues
 from timeball.cluster.state.apply.durable import tables
-from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.indexes.named_limits import TOO_MANY_KEYS, Obstacle
 from timeball.cluster.state.model.records import Attempt, Execution, limits_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, WriteStatus
@@ -29,7 +32,7 @@ from timeball.cluster.state.schema.named_limits import (
 from timeball.cluster.state.store import Store
 
 
-def uses_of(execution: Execution, now_ms: int) -> Uses:
+def uses_of(execution: Execution, now_ms: int, level: int) -> Uses:
     """Return what the next lease of a scheduled execution needs, if it is granted at `now_ms`."""
     uses, table = limits_of(execution), execution.table
     if table is None or not (uses or table.places or table.waiting_for):
@@ -37,6 +40,8 @@ def uses_of(execution: Execution, now_ms: int) -> Uses:
     costs = {(use.limit, use.key): 0 if table.continues else use.cost for use in uses}
     for place in _acquired_places(execution):
         costs.setdefault(place, 0)
+    if _is_exempt(execution, level):
+        costs.clear()
     awaited = table.awaited_acquire(now_ms)
     for use in () if awaited is None else _acquisition(awaited).uses:
         costs[use.limit, use.key] = costs.get((use.limit, use.key), 0) + use.cost
@@ -45,8 +50,13 @@ def uses_of(execution: Execution, now_ms: int) -> Uses:
 
 def obstacles_of(store: Store, execution: Execution, now_ms: int) -> list[Obstacle]:
     """Return the keys that do not allow the next lease of a scheduled execution."""
-    found = [store.limits.obstacle(use, now_ms) for use in uses_of(execution, now_ms)]
-    return [one for one in found if one is not None]
+    found: list[Obstacle] = []
+    for use in uses_of(execution, now_ms, store.level):
+        if (obstacle := store.limits.obstacle(use, now_ms)) is not None:
+            found.append(obstacle)
+        elif store.limits.lacks_memory(use):
+            found.append(Obstacle(use.limit, use.key, TOO_MANY_KEYS))
+    return found
 
 
 def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bool:
@@ -54,7 +64,7 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
     if execution.table is None and not store.configured and not limits_of(execution):
         return True
     limits, now_ms = store.limits, store.log_time_ms
-    uses = uses_of(execution, now_ms)
+    uses = uses_of(execution, now_ms, store.level)
     for use in uses:
         if limits.obstacle(use, now_ms) is not None:
             return False
@@ -71,7 +81,11 @@ def admit(store: Store, execution: Execution, token: int, claimed_ms: int) -> bo
         own = limits_of(execution)
         paid = () if queues.is_resumption(execution) else own
         name = "" if awaited is None else awaited.name
-        limits.set_share(token, LeaseShare(token, _places(execution, own), paid, name), True)
+        places = _places(execution, own)
+        if _is_exempt(execution, store.level):
+            admitted = [(use.limit, use.key) for use in uses]
+            paid, places = (), tuple([place for place in places if place in admitted])
+        limits.set_share(token, LeaseShare(token, places, paid, name), True)
     return True
 
 
@@ -172,6 +186,12 @@ def leave_places(store: Store, execution: Execution) -> None:
         needed = _places(execution, share.paid + limits_of(execution))
         places = tuple([place for place in share.places if place in needed])
         store.limits.set_share(share.token, replace(share, places=places), not execution.is_idle)
+
+
+def _is_exempt(execution: Execution, level: int) -> bool:
+    """Whether the next lease is for a clean-up that passes its job's limits."""
+    cleans_up = execution.table is not None and execution.table.cleanup is not None
+    return cleans_up and level >= feature_levels.UNLIMITED_CLEANUPS
 
 
 def _grant(store: Store, execution: Execution, checkpoint: Checkpoint, token: int) -> Checkpoint:

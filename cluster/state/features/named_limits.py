@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.overdraft import fits_control
 from timeball.cluster.state.hooks import Feature, Section
-from timeball.cluster.state.indexes.named_limits import LIMIT_BYTES, key_bytes
+from timeball.cluster.state.indexes.named_limits import LIMIT_BYTES
+from timeball.cluster.state.model.limit_keys import key_bytes
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.bounds import MAX_KEY_CHARS, MAX_QUEUE_CHARS, MAX_TIME_MS
 from timeball.cluster.state.schema.declarations import MAX_SUPERSEDED_LIMITS
@@ -65,7 +66,7 @@ def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:
     # A pause may go beyond the room for new work: an operator needs it when the cluster is full.
     size = key_bytes(key)
     has_room = fits_control(store, size) if override.paused else size <= store.memory.free
-    if before is NO_OVERRIDE and not has_room:
+    if before is NO_OVERRIDE and not (has_room and limits.fits_override(override)):
         return ChangeStatus.NO_MEMORY
     limits.set_override(name, key, None if override == NO_OVERRIDE else override)
     return ChangeStatus.CHANGED
@@ -97,7 +98,9 @@ def hold_limit(store: Store, operation: HoldLimit) -> ChangeStatus:
         return ChangeStatus.UNCHANGED
     if key is None:
         limits.define(replace(definition, held_until_ms=until_ms))
-    elif held is None and not fits_control(store, key_bytes(key)):
+    elif held is None and not (
+        fits_control(store, size := key_bytes(key)) and limits.fits(name, size)
+    ):
         return ChangeStatus.NO_MEMORY
     else:
         limits.hold(name, key, now_ms, until_ms)

@@ -1,6 +1,10 @@
 """The named limits, what is used of each key, and whether a use fits (decision 0047).
 
 A key is stored only while it has an override, a lease, a hold, or a cost that still counts.
+
+Keys have a share of the memory budget, so that they never keep jobs out. A limit may use what the
+others leave of the *pool*, and at least its equal part of a reserve. At `_NEW_KEYS_PCT` of that,
+the leader starts no job with a new key. The rest is for holds and for the windows of known keys.
 """
 
 # Compiled with mypyc.
@@ -8,17 +12,24 @@ A key is stored only while it has an override, a lease, a hold, or a cost that s
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
-from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.counts import add_count
+from timeball.cluster.state.model.limit_keys import (
+    KeyState,
+    compact_key_bytes,
+    from_record,
+    from_stored,
+    key_bytes,
+)
 from timeball.cluster.state.model.rate_meter import RateMeter
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
+from timeball.cluster.state.schema.feature_levels import BOUNDED_LIMITS
 from timeball.cluster.state.schema.named_limits import (
     Allowance,
     KeyRecord,
@@ -39,12 +50,22 @@ MAX_CONCURRENCY: Final = "max_concurrency"
 RATE_LIMIT: Final = "rate_limit"
 OBSTACLES: Final = (UNDECLARED, COST_TOO_HIGH, PAUSED, HELD, MAX_CONCURRENCY, RATE_LIMIT)
 """Why a use does not fit. If several apply, the first is given."""
+TOO_MANY_KEYS: Final = "too_many_keys"
+"""The reason for a use that fits, but `lacks_memory`."""
 
 LIMIT_BYTES: Final = 4_000
-KEY_BYTES: Final = 700
-"""An override, or a key's state without its window."""
-_SLOT_BYTES: Final = 64
 _PLACE_BYTES: Final = 300
+_POOL_PART: Final = 4
+_RESERVE_PART: Final = 16
+"""The pool and the reserve are the budget divided by these."""
+_MIN_POOL_BYTES: Final = 32 * 1024
+_NEW_KEYS_PCT: Final = 90
+_NEW_KEY_BYTES: Final = 1_000
+"""What a key that is not stored yet is expected to take at most."""
+_MAX_CHECK_MS: Final = 3_600_000
+"""A key is checked at least this often, because its period or its hold may have been shortened."""
+_PACKED_STEPS: Final = 4
+"""Checking a packed key counts as this many steps of `trim`."""
 
 
 class Obstacle(NamedTuple):
@@ -83,45 +104,36 @@ class _Rule:
 _NO_RULE: Final = _Rule(Allowance(), False, 0)
 
 
-@mypyc_attr(acyclic=True)
-class KeyState:
-    """The recent costs of one key, and its hold."""
+class _Keys:
+    """The stored keys of one limit."""
 
-    __slots__ = ("changed_ms", "check_ms", "epoch", "held_until_ms", "meter", "size")
-
-    def __init__(self, epoch: int, check_ms: int) -> None:
-        self.meter: RateMeter | None = None
-        self.changed_ms = 0
-        """When the meter last changed. If the rate has changed since, it is carried over then."""
-        self.held_until_ms = 0
-        self.check_ms = check_ms
-        """When `trim` next looks whether it can be forgotten."""
-        self.epoch = epoch
-        """Unless this is the index's, a snapshot may be reading it, so it must not change."""
-        self.size = 0
-
-    def meter_for(self, rate: RateLimit | None) -> RateMeter | None:
-        """Return the meter as it is under this rate limit."""
-        meter = self.meter
-        if meter is None or rate is None:
-            return None
-        is_current = meter.rate is rate or meter.rate == rate
-        return meter if is_current else meter.carried_over(rate, self.changed_ms)
+    def __init__(self, limit: str) -> None:
+        self.limit = limit
+        self.states: dict[str, KeyState | bytes] = {}
+        self.size = self.full_size = 0
+        """Their parts of `NamedLimits._key_bytes` and `_full_key_bytes`."""
 
 
 class NamedLimits:
     """Everything that the state has of named limits. The rules are in `features.named_limits`."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: MemoryAccount) -> None:
+        self._memory = memory
+        self.is_bounded = False
+        """Whether the feature level gives keys a share of the budget."""
         self.definitions: dict[str, LimitDefinition] = {}
         self.overrides: dict[str, dict[str, Override]] = {}
-        """By limit and key. No inner dictionary is empty, here or in `_states` and `_leased`."""
+        """By limit and key. No inner dictionary is empty, here or in `_keys` and `_leased`."""
         self.shares: dict[int, LeaseShare] = {}
         """By token, for the leases that use a limit."""
         self.size = 0
+        """Of everything, with each key at its full size; see `counted_bytes`."""
+        self._key_bytes = self._full_key_bytes = 0
+        """Of all states and overrides: as they are stored, and as a part of `size`."""
+        self._override_bytes = 0
         self.changed: list[tuple[str, str | None]] = []
         """The keys, or whole limits (None), that may allow more since the entry began."""
-        self._states: dict[str, dict[str, KeyState]] = {}
+        self._keys: dict[str, _Keys] = {}
         self._rules: dict[str, _Rule] = {}
         """By limit, for the keys without an override."""
         self._leased: dict[str, dict[str, int]] = {}
@@ -135,6 +147,10 @@ class NamedLimits:
         """Return what a key may use, or None if the limit is not declared."""
         rule = self._rule(limit, key)
         return None if rule is None else rule.allowance
+
+    def rate(self, limit: str, key: str) -> RateLimit | None:
+        """Return the rate limit of a key, if it has one."""
+        return (self._rule(limit, key) or _NO_RULE).rate
 
     def _rule(self, limit: str, key: str) -> _Rule | None:
         rule = self._rules.get(limit)
@@ -151,8 +167,13 @@ class NamedLimits:
 
     def state(self, limit: str, key: str) -> KeyState | None:
         """Return a key's state for reading, unless the key is idle."""
-        states = self._states.get(limit)
-        return None if states is None else states.get(key)
+        keys = self._keys.get(limit)
+        stored = None if keys is None else keys.states.get(key)
+        return None if stored is None else from_stored(stored, self._epoch)
+
+    def _is_stored(self, limit: str, key: str) -> bool:
+        keys = self._keys.get(limit)
+        return keys is not None and key in keys.states
 
     def leased(self, limit: str, key: str) -> int:
         """Count the leases that have a place of a key."""
@@ -170,7 +191,8 @@ class NamedLimits:
 
     def active_keys(self, limit: str) -> list[str]:
         """Return the keys that are leased or held, or were used recently."""
-        return list(dict.fromkeys([*self._states.get(limit, {}), *self._leased.get(limit, {})]))
+        stored = self._keys[limit].states if limit in self._keys else {}
+        return list(dict.fromkeys([*stored, *self._leased.get(limit, {})]))
 
     def usage(self, limit: str, key: str, now_ms: int) -> KeyUsage:
         """Describe one key. That of a limit that is not declared has no allowance."""
@@ -216,10 +238,59 @@ class NamedLimits:
 
     def is_bucket(self, use: LimitUse) -> bool:
         """Return whether a key's rate has a burst. A bucket cannot count a start ahead of time."""
-        rate = (self._rule(use.limit, use.key) or _NO_RULE).rate
+        rate = self.rate(use.limit, use.key)
         return rate is not None and rate.burst > 0
 
+    # The share of the budget.
+
+    @property
+    def counted_bytes(self) -> int:
+        """What counts against the budget, which may have shrunk since the keys were stored."""
+        if not self.is_bounded:
+            return self.size
+        share = self._memory.limit // _POOL_PART + self._memory.limit // _RESERVE_PART
+        return self.size - self._full_key_bytes + min(self._key_bytes, share)
+
+    @property
+    def next_check_ms(self) -> int:
+        """The time from which an entry may forget a key."""
+        return self._checks[0][0] if self._checks else 0
+
+    def free_keys(self, limit: str) -> int:
+        """Return how many new keys a limit has memory for. It always has memory for a first one."""
+        return max(-(-self._free_bytes(limit, _NEW_KEYS_PCT) // _NEW_KEY_BYTES), 0)
+
+    def lacks_memory(self, use: LimitUse, more_keys: int = 0) -> bool:
+        """Return whether a use needs a new key, for which there is no memory after `more_keys`."""
+        limit, key = use.limit, use.key
+        if not self.is_bounded or self.free_keys(limit) > more_keys or self._is_stored(limit, key):
+            return False
+        return use.cost > 0 and self.rate(limit, key) is not None
+
+    def fits(self, limit: str, size: int) -> bool:
+        """Return whether the keys of a limit may grow by this much."""
+        return not self.is_bounded or size <= self._free_bytes(limit, 100)
+
+    def fits_override(self, override: Override) -> bool:
+        """Overrides never run out, so they get half of the pool. Only pauses may use the rest."""
+        max_bytes = self._pool_bytes() // (1 if override.paused else 2)
+        return not self.is_bounded or self._override_bytes < max_bytes
+
+    def _pool_bytes(self) -> int:
+        return max(self._memory.limit // _POOL_PART, _MIN_POOL_BYTES)
+
+    def _free_bytes(self, limit: str, percent: int) -> int:
+        keys = self._keys.get(limit)
+        own = 0 if keys is None else keys.size
+        reserved = self._memory.limit // _RESERVE_PART // max(len(self.definitions), 1)
+        allowed = max(self._pool_bytes() - (self._key_bytes - own), reserved, _NEW_KEY_BYTES)
+        return allowed // 100 * percent - own
+
     # Changing.
+
+    def adopt_level(self, level: int) -> None:
+        """Follow the cluster's feature level."""
+        self.is_bounded = level >= BOUNDED_LIMITS
 
     def define(self, definition: LimitDefinition) -> None:
         """Add or replace a limit."""
@@ -231,55 +302,73 @@ class NamedLimits:
         self.changed.append((name, None))
 
     def delete(self, limit: str) -> None:
-        """Remove a limit with its overrides. What its keys have used runs out by itself."""
+        """Remove a limit with its overrides, and once keys are bounded with what they have used."""
+        for key in self.overrides.pop(limit, {}):
+            self._count_override(key, -1)
         del self.definitions[limit], self._rules[limit]
-        self.size -= LIMIT_BYTES + sum([key_bytes(key) for key in self.overrides.pop(limit, {})])
+        self.size -= LIMIT_BYTES
+        if self.is_bounded and (keys := self._keys.pop(limit, None)) is not None:
+            self._count_keys(-keys.size, -keys.full_size)
+            self._checks = [check for check in self._checks if check[1] != limit]
+            heapify(self._checks)
         self.changed.append((limit, None))
 
     def set_override(self, limit: str, key: str, override: Override | None) -> None:
         """Replace or remove the override of a key."""
         overrides = self.overrides.setdefault(limit, {})
         if overrides.pop(key, None) is not None:
-            self.size -= key_bytes(key)
+            self._count_override(key, -1)
         if override is not None:
             overrides[key] = override
-            self.size += key_bytes(key)
+            self._count_override(key, 1)
         elif not overrides:
             del self.overrides[limit]
         self.changed.append((limit, key))
 
     def hold(self, limit: str, key: str, now_ms: int, until_ms: int) -> None:
         """Set the end of a key's hold."""
-        state = self._to_change(limit, key, now_ms)
+        state = self._take(limit, key, now_ms)
         state.held_until_ms = until_ms
-        self._measure(key, state)
+        self._put(limit, key, state)
         self.changed.append((limit, key))
 
     def charge(self, use: LimitUse, now_ms: int, claimed_ms: int) -> None:
         """Count the cost of work that may start from `claimed_ms` on, if its key has a rate."""
         limit, key, cost = use.limit, use.key, use.cost
-        rate = (self._rule(limit, key) or _NO_RULE).rate
+        rate = self.rate(limit, key)
         if rate is not None and cost:
-            state = self._to_change(limit, key, now_ms + (0 if rate.burst else rate.per_ms))
-            meter = state.meter_for(rate) or RateMeter(rate)
+            idle_ms = now_ms + (0 if rate.burst else rate.per_ms)
+            state = self._take(limit, key, self._check_ms(now_ms, idle_ms))
+            slots, meter = state.slots, state.meter_for(rate) or RateMeter(rate)
             meter.add(now_ms, claimed_ms, cost)
             state.meter, state.changed_ms = meter, now_ms
-            self._measure(key, state)
+            self._bound_growth(limit, key, meter, slots)
+            self._put(limit, key, state)
 
     def correct(self, use: LimitUse, now_ms: int, charged_ms: int, started_ms: int = 0) -> None:
         """Move a cost that was charged at `charged_ms` to its start. Without one, give it back."""
-        if not use.cost or self.state(use.limit, use.key) is None:
+        limit, key, cost = use.limit, use.key, use.cost
+        if not cost or not self._is_stored(limit, key):
             return
-        state = self._to_change(use.limit, use.key, now_ms)
-        if state.meter is None:
-            return
-        if started_ms:
-            state.meter.note_start(now_ms, charged_ms, started_ms, use.cost)
-        else:
-            state.meter.give_back(now_ms, charged_ms, use.cost)
-        state.changed_ms = now_ms
-        self._measure(use.key, state)
-        self.changed.append((use.limit, use.key))
+        state = self._take(limit, key, now_ms)
+        slots, meter = state.slots, state.meter
+        if meter is not None:
+            if started_ms:
+                meter.note_start(now_ms, charged_ms, started_ms, cost)
+            else:
+                meter.give_back(now_ms, charged_ms, cost)
+            state.changed_ms = now_ms
+            self._bound_growth(limit, key, meter, slots)
+            self.changed.append((limit, key))
+        self._put(limit, key, state)
+
+    def _bound_growth(self, limit: str, key: str, meter: RateMeter, slots: int) -> None:
+        """Take a window back to the `slots` that it had, if its limit has no memory for more."""
+        window = meter.window
+        has_grown = window is not None and 0 < slots < window.slots
+        if has_grown and not self.fits(limit, key_bytes(key, slots + 1)):
+            assert window is not None
+            window.merge_closest()
 
     def set_share(self, token: int, share: LeaseShare | None, counts: bool) -> None:
         """Replace or remove the share of a lease. `counts` is False while the lease is idle."""
@@ -312,20 +401,23 @@ class NamedLimits:
     def trim(self, now_ms: int, steps: int) -> None:
         """Forget keys that have become idle, looking at no more than `steps`."""
         checks = self._checks
-        while checks and checks[0][0] <= now_ms and steps:
-            steps -= 1
+        while checks and checks[0][0] <= now_ms and steps > 0:
             _, limit, key = heappop(checks)
-            states = self._states[limit]
-            state = states[key]
-            meter = state.meter_for((self._rule(limit, key) or _NO_RULE).rate)
+            state = self._take(limit, key, now_ms)
+            steps -= _PACKED_STEPS if self.is_bounded and state.is_packed else 1
+            meter = state.meter_for(self.rate(limit, key))
             idle_ms = max(state.held_until_ms, 0 if meter is None else meter.unused_at_ms())
             if idle_ms > now_ms:
-                self._to_change(limit, key, now_ms).check_ms = idle_ms
-                heappush(checks, (idle_ms, limit, key))
+                state.check_ms = self._check_ms(now_ms, idle_ms)
+                self._put(limit, key, state)
+                heappush(checks, (state.check_ms, limit, key))
                 continue
-            self.size -= states.pop(key).size
-            if not states:
-                del self._states[limit]
+            del self._keys[limit].states[key]
+            if not self._keys[limit].states:
+                del self._keys[limit]
+
+    def _check_ms(self, now_ms: int, idle_ms: int) -> int:
+        return min(idle_ms, now_ms + _MAX_CHECK_MS) if self.is_bounded else idle_ms
 
     def rewind(self, from_ms: int, now_ms: int) -> None:
         """Set log time back from `from_ms`. A hold keeps the time that it had left."""
@@ -335,40 +427,54 @@ class NamedLimits:
 
         for definition in list(self.definitions.values()):
             self.define(replace(definition, held_until_ms=rewound(definition.held_until_ms)))
-        for limit, states in self._states.items():
-            for key in states:
-                state = self._to_change(limit, key, now_ms)
+        for limit, keys in self._keys.items():
+            for key in keys.states:
+                state = self._take(limit, key, now_ms)
                 state.changed_ms, state.check_ms = min(state.changed_ms, now_ms), now_ms
                 state.held_until_ms = rewound(state.held_until_ms)
                 if state.meter is not None:
                     state.meter.rewind(now_ms)
-                self._measure(key, state)
+                self._put(limit, key, state)
         self._checks = sorted([(now_ms, limit, key) for _, limit, key in self._checks])
 
-    def _to_change(self, limit: str, key: str, check_ms: int) -> KeyState:
-        """Return a key's state for a change. A new one is first checked at `check_ms`."""
-        states = self._states.get(limit)
-        if states is None:
-            states = self._states[limit] = {}
-        state = states.get(key)
-        if state is None:
-            state = states[key] = KeyState(self._epoch, check_ms)
-            heappush(self._checks, (check_ms, limit, key))
-        elif state.epoch != self._epoch:
-            shared, meter = state, state.meter
-            state = states[key] = KeyState(self._epoch, shared.check_ms)
-            state.changed_ms, state.held_until_ms = shared.changed_ms, shared.held_until_ms
-            state.size = shared.size
-            if meter is not None:
-                charged, charged_ms, starts = meter.stored()
-                state.meter = RateMeter(meter.rate, charged, charged_ms, starts)
-        return state
+    def _take(self, limit: str, key: str, check_ms: int) -> KeyState:
+        """Return a key's state for a change. It is not counted until `_put` has stored it.
 
-    def _measure(self, key: str, state: KeyState) -> None:
-        window = None if state.meter is None else state.meter.window
-        size = key_bytes(key) + (0 if window is None else _SLOT_BYTES * window.slots)
-        self.size += size - state.size
-        state.size = size
+        A new one is first checked at `check_ms`.
+        """
+        keys = self._keys.get(limit)
+        if keys is None:
+            keys = self._keys[limit] = _Keys(limit)
+        stored = keys.states.get(key)
+        if stored is None:
+            heappush(self._checks, (check_ms, keys.limit, key))
+            return KeyState(self._epoch, check_ms)
+        state = from_stored(stored, self._epoch)
+        self._count_state(keys, key, state, -1)
+        is_shared = state.epoch != self._epoch
+        return from_record(state.record(limit, key), self._epoch) if is_shared else state
+
+    def _put(self, limit: str, key: str, state: KeyState) -> None:
+        keys = self._keys[limit]
+        keys.states[key] = state.stored()
+        self._count_state(keys, key, state, 1)
+
+    def _count_state(self, keys: _Keys, key: str, state: KeyState, one: int) -> None:
+        full_size = one * key_bytes(key, state.slots)
+        size = one * compact_key_bytes(key, state.slots) if state.is_packed else full_size
+        keys.size += size
+        keys.full_size += full_size
+        self._count_keys(size, full_size)
+
+    def _count_override(self, key: str, one: int) -> None:
+        size = one * compact_key_bytes(key)
+        self._override_bytes += size
+        self._count_keys(size, one * key_bytes(key))
+
+    def _count_keys(self, size: int, full_size: int) -> None:
+        self._key_bytes += size
+        self._full_key_bytes += full_size
+        self.size += full_size
 
     # Snapshots.
 
@@ -378,29 +484,22 @@ class NamedLimits:
         return _records(
             list(self.definitions.values()),
             {limit: overrides.copy() for limit, overrides in self.overrides.items()},
-            {limit: states.copy() for limit, states in self._states.items()},
+            {limit: keys.states.copy() for limit, keys in self._keys.items()},
             list(self.shares.values()),
         )
 
     def load_key(self, record: KeyRecord) -> KeyState:
         """Add the state of a key from a snapshot."""
-        state = self._to_change(record.limit, record.key, record.check_ms)
-        state.changed_ms, state.held_until_ms = record.changed_ms, record.held_until_ms
-        if record.rate is not None:
-            state.meter = RateMeter(record.rate, record.charged, record.charged_ms, record.starts)
-        self._measure(record.key, state)
+        self._take(record.limit, record.key, record.check_ms)
+        state = from_record(record, self._epoch)
+        self._put(record.limit, record.key, state)
         return state
-
-
-def key_bytes(key: str) -> int:
-    """Return what a key's override or state is charged for, without a window."""
-    return KEY_BYTES + string_bytes(key)
 
 
 def _records(
     definitions: list[LimitDefinition],
     overrides: dict[str, dict[str, Override]],
-    states: dict[str, dict[str, KeyState]],
+    states: dict[str, dict[str, KeyState | bytes]],
     shares: list[LeaseShare],
 ) -> Iterator[Any]:
     yield from definitions
@@ -408,10 +507,6 @@ def _records(
         for key, override in by_key.items():
             yield OverrideRecord(limit, key, override)
     for limit, of_limit in states.items():
-        for key, state in of_limit.items():
-            head, meter = (limit, key, state.check_ms, state.held_until_ms), state.meter
-            if meter is None:
-                yield KeyRecord(*head)
-            else:
-                yield KeyRecord(*head, state.changed_ms, meter.rate, *meter.stored())
+        for key, stored in of_limit.items():
+            yield from_stored(stored, 0).record(limit, key)
     yield from shares

@@ -24,7 +24,7 @@ from timeball.cluster.state.schema.settings import RateLimit
 _SLOTS: Final = 128
 WINDOW_BYTES: Final = 64 * _SLOTS
 """What a window is charged for in the memory budget, so that counting a start needs no room."""
-_DELIVERY_MS: Final = 50
+MAX_DELIVERY_MS: Final = 50
 """The time allowed from a lease to its start, but at most 1 % of the period."""
 
 
@@ -97,6 +97,13 @@ class StartWindow:
         if started_ms + rate.per_ms > now_ms:
             self._add(_rounded_up(rate, started_ms), count)
 
+    def merge_closest(self) -> None:
+        """Free a slot: count the two closest times at the later one, which never allows more."""
+        times = self._times
+        _, place = min([(times[at + 1] - times[at], at) for at in range(len(times) - 1)])
+        self._counts[place + 1] += self._counts[place]
+        del self._counts[place], times[place]
+
     def _expired(self, rate: RateLimit, now_ms: int) -> int:
         """Count the leading times that are at least a period old."""
         return bisect_left(self._times, now_ms - rate.per_ms + 1)
@@ -111,8 +118,13 @@ class StartWindow:
         self._total += count
 
 
+def delivery_ms(rate: RateLimit | None) -> int:
+    """Return the time that a limit allows from a lease to its start."""
+    return MAX_DELIVERY_MS if rate is None else min(MAX_DELIVERY_MS, rate.per_ms // 100)
+
+
 def _expected_start_ms(rate: RateLimit, claimed_ms: int) -> int:
-    return _rounded_up(rate, claimed_ms + min(_DELIVERY_MS, rate.per_ms // 100))
+    return _rounded_up(rate, claimed_ms + delivery_ms(rate))
 
 
 def _rounded_up(rate: RateLimit, at_ms: int) -> int:

@@ -141,3 +141,6 @@ AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and c
 AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started
 
 VERSIONED_DECLARATIONS: Final = 16  # the order of an app's versions, and what each declares
+
+BOUNDED_LIMITS: Final = 16  # the keys of named limits have a share of the budget
+UNLIMITED_CLEANUPS: Final = 16  # a clean-up passes the named limits of its job

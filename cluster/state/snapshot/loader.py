@@ -205,6 +205,7 @@ class SnapshotLoader(JobLoader):
         if header.level < FIRST_LEVEL:
             refuse(f"there is no feature level {header.level}")
         store.level = header.level
+        store.limits.adopt_level(store.level)
         self._counts = dict.fromkeys(self._sections.at_level(header.level), 0)
         store.settings = header.settings
         if len(header.counters) > len(fields(Counters)):

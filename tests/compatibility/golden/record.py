@@ -297,6 +297,22 @@ class Recorder:
             chosen = [self.with_id(declare), self.configure(), operations.ServeQueues([queue])]
             self.apply(self.entries[-1][0] + 1, chosen)
 
+    def record_full_limit(self) -> None:
+        """Keys of a daily rate whose budget shrinks, so that their windows must not grow."""
+
+        def append(*chosen):
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        daily = Allowance(0, RateLimit(9, 86_400_000, 0))
+        append(SetBudget(Budget()), operations.DeclareLimit("daily", "app", daily, None))
+        job = NewJob("daily", b"", options=Options(limits=(LimitUse("daily"),)))
+        holds = [operations.HoldLimit("daily", str(n), delay_ms=10**8) for n in range(120)]
+        append(CreateJobs("", [job] * 4), *holds)
+        append(SetBudget(Budget(100_000)))
+        for one in self.machine.list_executions(queue="daily", limit=4).items:
+            append(Claim("w0", "", 60_000, [(one.job.id, one.nominal_ms)]))
+        append(SetBudget(Budget()))
+
     def record_named_limits(self, entries: int) -> None:
         """Jobs and acquisitions that use limits, which are changed, held and deleted meanwhile."""
         rng, durable_kind = self.rng, durable.CheckpointKind.ACQUIRE
@@ -1146,6 +1162,7 @@ def main() -> None:
     recorder.record_worker_profiles()
     recorder.record_deadlines_and_pauses(60)
     recorder.record_named_limits(150)
+    recorder.record_full_limit()
     recorder.record_deploys(40)
     recorder.record_awaited_jobs(60)
     recorder.record_batches(20)

@@ -207,7 +207,7 @@ RULES = (
         "early-claim-jumps-the-line",
         "An early claim does not pass the jobs that wait for a limit.",
         "cluster/state/apply/early_claims.py::claim_early",
-        " or uses_of(execution, now_ms)",
+        " or uses_of(execution, now_ms, store.level)",
         "",
         ["test_the_state_refuses_an_early_claim_for_a_job_that_needs_the_leader"],
     ),

@@ -5,6 +5,7 @@ from mutants.mutant import Mutant
 USAGE = "cluster/state/apply/limit_usage.py"
 INDEX = "cluster/state/indexes/named_limits.py::NamedLimits"
 GATES = "cluster/dispatch/claims/gatekeeper.py::Gatekeeper"
+TABLE = "cluster/dispatch/claims/gate_table.py::GateTable"
 CONTROL = "cluster/state/apply/durable/overdraft.py::fits_control"
 WINDOWS = "test_no_window_holds_more_cost_than_its_rate_across_snapshots"
 
@@ -63,7 +64,7 @@ STATE = (
     Mutant(
         "snapshots-lose-named-windows",
         "A window survives a restart.",
-        f"{INDEX}.load_key",
+        "cluster/state/model/limit_keys.py::from_record",
         "record.starts",
         "None",
         [WINDOWS],
@@ -170,9 +171,9 @@ DISPATCH = (
     Mutant(
         "served-keys-keep-their-turn",
         "Keys take turns at a limit that they share.",
-        f"{GATES}.bind",
-        "self.table.next_number()",
-        "lane.home.last_served",
+        f"{TABLE}.note_served",
+        "self.next_number()",
+        "home.last_served",
         ["test_keys_take_turns_at_a_limit_that_they_share"],
     ),
     Mutant(
@@ -206,6 +207,70 @@ DISPATCH = (
         "or lane.has_one_cost",
         "or True",
         ["test_cost_that_no_longer_fits_blocks_no_other_job"],
+    ),
+    Mutant(
+        "limit-keys-fill-the-budget",
+        "A job with a new key waits while its limit has no memory.",
+        f"{GATES}._has_memory",
+        "self.table.lacks_memory(head.uses[place])",
+        "False",
+        ["test_keys_of_a_daily_rate_stop_no_other_work"],
+    ),
+    Mutant(
+        "idle-clusters-keep-limit-keys",
+        "The leader has keys forgotten while others wait for their memory.",
+        f"{GATES}.expire",
+        "self.request_entry()",
+        "pass",
+        ["test_new_keys_start_in_order_as_others_run_out_in_an_idle_cluster"],
+    ),
+    Mutant(
+        "known-limit-keys-grow",
+        "The windows of a full limit do not grow.",
+        f"{INDEX}._bound_growth",
+        "window.merge_closest()",
+        "pass",
+        ["test_known_keys_stop_growing_and_lose_no_start"],
+    ),
+    Mutant(
+        "clean-ups-wait-for-limits",
+        "A clean-up passes the named limits of its job.",
+        f"{USAGE}::uses_of",
+        "costs.clear()",
+        "pass",
+        ["test_clean_up_passes_the_limits_that_its_job_has_used"],
+    ),
+    Mutant(
+        "unused-turns-are-lost",
+        "A lane that cannot use its turn at a concurrency key wakes the next.",
+        f"{GATES}._wait",
+        "self._end_turn(lane, None if aside else gate)",
+        "pass",
+        ["test_concurrency_key_passes_over_lanes_that_cannot_use_it"],
+    ),
+    Mutant(
+        "limited-jobs-stay-buffered",
+        "A job with a limit starts soon after its lease, or not under it.",
+        "client/worker/fetcher.py::Fetcher._run",
+        "claimed.start_within_ms is not None",
+        "False",
+        ["test_jobs_behind_a_slow_one_do_not_start_faster_than_their_rate"],
+    ),
+    Mutant(
+        "holds-return-before-they-apply",
+        "No job starts after its hold has returned.",
+        "cluster/api/endpoints/named_limits.py::_outlast_unstarted_leases",
+        "if services.state.limits.shares:",
+        "if False:",
+        ["test_no_job_starts_after_a_hold_or_a_pause_has_returned"],
+    ),
+    Mutant(
+        "batches-mix-limit-keys",
+        "The jobs of a call have the same keys of named limits.",
+        "client/worker/batches.py::with_calls",
+        "delivery.batch_group",
+        "0",
+        ["test_a_call_has_the_items_of_one_limit_key"],
     ),
 )
 

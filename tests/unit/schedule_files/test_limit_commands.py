@@ -43,3 +43,12 @@ def test_mistakes_in_limit_commands_are_explained(cluster):
     assert "tenant=acme" in run("job create --limit 'tenant*many'", code=2)
     assert "at most 1000000 for a queue" in run("queue set mail --rate 1000001/s", code=1)
     assert not list(cluster.client().limits())
+
+
+def test_emergency_limit_names_the_keys_that_it_does_not_reach(cluster, caplog):
+    run("limits set tenant --max-concurrency 5 --rate 100/s")
+    run("limits set tenant --key acme --rate 1000/s")
+    run("limits set tenant --key small --max-concurrency 1")
+    assert "does not apply" not in caplog.text
+    run("limits set tenant --rate 1/s")
+    assert "does not apply to 1 key with its own allowance: 'acme'." in caplog.text

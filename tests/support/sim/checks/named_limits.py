@@ -16,6 +16,7 @@ from timeball.cluster.state.model.records import Execution, Outcome, limits_of
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+from timeball.cluster.state.schema.feature_levels import UNLIMITED_CLEANUPS
 from timeball.cluster.state.schema.named_limits import (
     NO_OVERRIDE,
     Allowance,
@@ -221,11 +222,15 @@ class NamedLimitsChecker:
             if token in self._leases:
                 continue
             is_new = token // operations.NUMBERED_PER_ENTRY == self._index
-            uses = self._uses_of(execution) if is_new else ()
+            uses = self._uses_of(execution) if is_new and not self._is_exempt(execution) else ()
             charges = self._charge(uses, _is_surely_a_start(execution))
             self._leases[token] = _Grant(token, set(charges), charges)
             for key in self._places_of(execution) if is_new else ():
                 granted[key].append((key in charges and charges[key].is_certain, True))
+
+    def _is_exempt(self, execution: Execution) -> bool:
+        """The lease of a clean-up uses only what it acquires itself."""
+        return execution.cleans_up and self.state.level >= UNLIMITED_CLEANUPS
 
     def _uses_of(self, execution: Execution) -> Uses:
         """Return the uses of a new lease. No edit of a schedule changes those of a started run."""
@@ -292,6 +297,8 @@ class NamedLimitsChecker:
         places = set() if lease is None else set(lease.places)
         stored = {} if execution.table is None else execution.table.checkpoints
         for name, grant in self._acquired.get((execution.job.id, execution.nominal_ms), {}).items():
+            if grant.token != execution.token and self._is_exempt(execution):
+                continue
             paid = stored[name].acquisition if name in stored else None
             if as_before or (paid is not None and paid.token == grant.token and not paid.settled):
                 places |= grant.places

@@ -352,6 +352,19 @@ async def test_batch_function_holds_the_key_of_its_jobs(app, count):
         assert not (await cluster.client().limit(api)).held_until_at
 
 
+async def test_a_call_has_the_items_of_one_limit_key(app, calls):
+    api = app.limit("api", max_concurrency=9)
+
+    @app.batch(size=4, limits=[api.per("documents.index")])
+    async def index(documents: list[Document]) -> None:
+        calls.append("".join(one.index for one in documents))
+
+    async with VirtualCluster(tasks=app) as cluster:
+        await index.aenqueue_many(each(Document(key, "") for key in "ababc"))
+        await cluster.run_until_idle()
+    assert sorted(calls) == ["aa", "bb", "c"]
+
+
 async def test_limits_count_jobs_and_still_give_whole_batches(app, calls):
     api = app.limit("api", rate_limit=RateLimit(executions=8, per=timedelta(minutes=1)))
 

@@ -414,3 +414,36 @@ async def test_started_run_keeps_its_batch_key_when_its_schedule_is_edited(world
     assert await world.claim(n=2) == []
     await world.create(op.NewJob("q", b"\x03", options=old))
     assert sorted(lease.attempt for lease in await world.claim(n=2)) == [1, 2]
+
+
+@pytest.mark.parametrize("places", [1, 3])
+async def test_free_concurrency_key_wakes_only_as_many_lanes_as_fit(world, places):
+    await declare(world, places=9)
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=places)))
+    holds = await world.create(*[job(api(key=str(n % 20)), key="k") for n in range(30)])
+    for first in range(0, 30, places):
+        leases = await world.claim(n=99)
+        assert names(leases) == holds[first : first + places]
+        await world.write(op.Succeed([op.Success(*lease.name()) for lease in leases]))
+        assert world.dispatcher._scheduler.ready.unblocked_depth("q") <= places
+
+
+async def test_concurrency_key_passes_over_lanes_that_cannot_use_it(world):
+    await declare(world, places=9)
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    holds = await world.create(*[job(api(key=key), key="k") for key in "abcde"])
+    (first,) = await world.claim(n=9)
+    await world.write(op.HoldLimit("api", "b", delay_ms=60_000))
+    await world.succeed(first)
+    await world.write(op.HoldLimit("api", "c", delay_ms=60_000))  # it is already offered
+    assert names(await world.claim(n=9)) == [holds[3]]
+
+
+async def test_lanes_stay_at_their_concurrency_key_while_a_shared_limit_is_closed(world):
+    await declare(world, places=9)
+    await declare(world, "shared", rate=RateLimit(1, 100, 0))
+    await world.write(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    holds = await world.create(*[job(api(key=n), LimitUse("shared"), key="k") for n in "abcde"])
+    await world.succeed(*await world.claim(n=9))
+    assert world.dispatcher.waiting_by_limit() == {"shared": 1}
+    assert [name for _, name in await work(world, 800)] == holds[1:]

@@ -217,9 +217,8 @@ def test_full_cluster_refuses_new_overrides_but_still_pauses_a_key(log):
 
 
 @pytest.mark.parametrize("level", [14, 15])
-def test_overdraft_leaves_room_for_holds_pauses_and_new_limits(level, monkeypatch):
-    monkeypatch.setattr("support.workflows.state_driver.SUPPORTED_LEVEL", level)
-    log = Limited()
+def test_overdraft_leaves_room_for_holds_pauses_and_new_limits(level):
+    log = Limited(level=level)
     log.declare()
     holder, waiting = log.job(), log.job()
     log.apply(op.SetBudget(Budget(100_000)))
@@ -241,7 +240,7 @@ def test_holds_exceed_a_full_budget_by_a_sixteenth_at_most(log):
     log.submit(payload=b"x" * 100_000)
     budget = log.machine.memory.used
     log.apply(op.SetBudget(Budget(budget)))
-    statuses = [log.apply(op.HoldLimit("api", str(key), delay_ms=60_000)) for key in range(20)]
+    statuses = [log.apply(op.HoldLimit("api", str(key), delay_ms=60_000)) for key in range(30)]
     assert (statuses[0], statuses[-1]) == (ChangeStatus.CHANGED, ChangeStatus.NO_MEMORY)
     assert log.machine.memory.used <= budget + budget // 16
 
@@ -258,6 +257,26 @@ def test_idle_keys_take_no_memory(log):
     log.now_ms += 990
     log.apply()
     assert (log.machine.limits.active_keys("api"), log.machine.limits.size) == ([], size)
+
+
+def test_keys_are_forgotten_within_an_hour_of_a_shortened_period(log):
+    log.declare(rate=RateLimit(1, 86_400_000, 0))
+    log.complete(log.job(api(key="a")))
+    log.now_ms += 3_600_000
+    log.apply()
+    log.reload()
+    assert not log.starts(api(key="a"))
+    log.declare(rate=TEN_A_SECOND)
+    log.now_ms += 3_600_000
+    log.apply()
+    assert log.machine.limits.active_keys("api") == []
+
+
+def test_keys_count_only_their_share_of_a_budget_that_has_shrunk(log):
+    log.declare()
+    log.apply(*[op.HoldLimit("api", str(key), delay_ms=60_000) for key in range(500)])
+    log.apply(op.SetBudget(Budget(100_000)))
+    assert log.machine.memory.free > 40_000
 
 
 def test_snapshot_in_progress_does_not_see_later_costs(log):

@@ -17,8 +17,8 @@ function subjectOf({ name, key }) {
  * @param {string} outcome
  */
 async function change(limit, update, outcome) {
-  await send("PATCH", path`v1/limits/${limit.name}`, { key: limit.key, ...update });
-  return `${outcome} ${subjectOf(limit)}.`;
+  const view = await send("PATCH", path`v1/limits/${limit.name}`, { key: limit.key, ...update });
+  return [`${outcome} ${subjectOf(limit)}.`, ...(view.warnings ?? [])].join(" ");
 }
 
 /** @param {Api.LimitView} limit */

@@ -1,0 +1,44 @@
+"""How long a worker may keep a lease unstarted, so that limits apply to real starts."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.start_window import MAX_DELIVERY_MS, delivery_ms
+from timeball.cluster.state.schema.bounds import MAX_LOOKAHEAD_MS
+from timeball.cluster.state.schema.settings import PAUSED
+
+MAX_UNSTARTED_MS: Final = MAX_LOOKAHEAD_MS + MAX_DELIVERY_MS
+"""This long after its grant, a lease that uses a limit has started or will not start."""
+
+
+def start_within_ms(state: StateMachine, queue: str, leases: list[Lease]) -> int | None:
+    """Return how long the leases of a claim may wait for a slot; None if they use no limit."""
+    configured, limits = state.configured.get(queue), state.limits
+    rate = None if configured is None else configured.settings.rate_limit
+    within_ms = None if rate is None else delivery_ms(rate)
+    for lease in leases if limits.shares else ():
+        if (share := limits.shares.get(lease.token)) is None:
+            continue
+        if share.acquired:
+            return 0  # the share does not list the keys that it has paid for
+        for limit, key in share.places:
+            allowed_ms = delivery_ms(limits.rate(limit, key))
+            within_ms = allowed_ms if within_ms is None else min(within_ms, allowed_ms)
+    return within_ms
+
+
+def is_recalled(state: StateMachine, execution: Execution, now_ms: int) -> bool:
+    """Return whether a lease that has not started is stopped by a pause or a hold."""
+    share = state.limits.shares.get(execution.token)
+    for limit, key in () if share is None else share.places:
+        usage = state.limits.usage(limit, key, now_ms)
+        if usage.paused or usage.held_until_ms:
+            return True
+    configured = state.configured.get(execution.job.queue)
+    return configured is not None and configured.settings.state == PAUSED
