@@ -376,8 +376,8 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     if request_id:
         known = store.requests.find(request_id, store.log_time_ms, store.settings.request_memory_ms)
         if known is not None:
-            first = known.answer()[0]
-            if not known.of_trigger or first.job != operation.job:
+            first = known.answer()[0] if known.of_trigger else None  # a create may have no jobs
+            if first is None or first.job != operation.job:
                 return Triggered(TriggerStatus.KEY_REUSED)
             store.counters.duplicates += 1
             return Triggered(TriggerStatus.DUPLICATE, first.nominal_ms)
