@@ -112,6 +112,7 @@ class NamedLimitsChecker:
         self._follow_leases(touched, granted)
         for execution in dict.fromkeys([*touched, *state.leased.values()]):
             returned += self._follow_acquisitions(execution, granted, excess)
+        self._follow_dropped(pairs, granted)
         for key, grants in granted.items():
             if key[0] not in changed:
                 self.counts["grants"] += len(grants)
@@ -277,6 +278,20 @@ class NamedLimitsChecker:
         if known:
             self._acquired[identity] = known
         return settled
+
+    def _follow_dropped(
+        self, pairs: list[tuple[object, object]], granted: dict[LimitKey, list[tuple[bool, bool]]]
+    ) -> None:
+        """Charge the acquisitions that no table shows, because their entry has dropped them too."""
+        for operation, results in pairs:
+            for written in results if isinstance(operation, operations.WriteCheckpoints) else ():
+                stored = written.checkpoint
+                if stored is None or stored.status is not CheckpointStatus.DONE:
+                    continue
+                if (paid := stored.acquisition) and (paid.token, stored.name) not in self._paid:
+                    charges = self._paid[paid.token, stored.name] = self._charge(paid.uses, True)
+                    for key in charges:
+                        granted[key].append((True, False))
 
     def _acquire(self, execution: Execution, stored: Checkpoint, is_repeat: bool) -> _Grant:
         name, paid = stored.name, stored.acquisition
