@@ -311,9 +311,9 @@ class Fuzzed:
                 case.body["versions"] = ["declaring@1"]
             if case.path == "/v1/declarations/check":
                 case.body = {"queues": {"limits": [{"name": "checked", "app": "aim"}]}}
-            if case.path == "/v1/tasks":
-                for task in case.body["tasks"]:
-                    task["queue"] = "declared"
+            if case.path in ("/v1/tasks", "/v1/queues"):
+                for declared in case.body.get(case.path.removeprefix("/v1/"), ()):
+                    declared["queue"] = "declared"
             if case.path.startswith("/v1/tasks/"):
                 case.body, case.path_parameters["task"] = {}, "aim"
             if case.path == "/v1/versions/move":
