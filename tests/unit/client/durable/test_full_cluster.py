@@ -533,9 +533,10 @@ async def test_holders_that_wait_for_replies_do_not_block_the_job_that_they_have
             await (serve(2, 4) if role == "serve" else store(2, 4, 60_000))
 
     async with full(64 * MIB, level, big=100_000) as world:
-        await peer.with_options(delay=timedelta(seconds=30)).submit(world.client, "grow")
+        for delay in (timedelta(seconds=30), timedelta(seconds=40)):
+            job = await peer.with_options(delay=delay).submit(world.client, "grow")
+            await job.send_message("so that it ranks like the one that is asked")
         later = peer.with_options(delay=timedelta(minutes=1))
-        await peer.with_options(delay=timedelta(seconds=40)).submit(world.client, "grow")
         job_ids.append((await later.submit(world.client, "serve")).id)
         for _ in range(2):
             await peer.submit(world.client, "ask")

@@ -608,7 +608,7 @@ async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world)
     await configure(world, max_concurrency_per_key=1)
     first = await world.job(options=Options("a", requires=("gpu",), hold_key=True))
     second = await world.job(options=Options("a", hold_key=True), delay_ms=100)
-    claim = world.start_claim()
+    claim, _spare = world.start_claim(), world.start_claim()
     await world.pass_ms(200)
     assert got(claim) is None
     await world.cancel_job(first[0])
