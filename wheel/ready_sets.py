@@ -115,6 +115,14 @@ class ReadySets(Generic[T]):
         self.searched += len(self._plain.named)
         return self._plain.count(tasks)
 
+    def by_task(self) -> dict[str, int]:
+        """Count the items of each task."""
+        counts: dict[str, int] = {}
+        for queues in (self._plain, *self._sets.values()):
+            for task, queue in queues.named.items():
+                counts[task] = counts.get(task, 0) + len(queue)
+        return counts
+
     def by_needs(self) -> list[tuple[tuple[_Tags, str], int]]:
         """Count the items of each set of required tags and task ("": none)."""
         return [

@@ -30,7 +30,7 @@ class VersionCalls(BaseClient):
 
     @facts.changes()
     async def drain_version(self, version: str) -> messages.VersionState:
-        """Give a version's workers only the runs that are pinned to it, until `resume_version`."""
+        """Give a version's workers only the jobs that no other can take, until `resume_version`."""
         path = f"/v1/versions/{segment(version)}/drain"
         return await self._call(HttpCall("POST", path, messages.VersionState))
 

@@ -1,7 +1,7 @@
 """Builds the `Roster` of each queue, and keeps the ready queues and waiting claims in step with it.
 
 In most queues a roster changes nothing about how executions are filed. The others, in which a
-version is draining or two apps share a task name, are in `ReadyWork.rosters`.
+draining version has other code or two apps share a task name, are in `ReadyWork.rosters`.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ async def find_leftovers(services: Services) -> ByVersion:
     if (scheduler := services.dispatcher.scheduler) is None:
         return {}
     state, clock = services.state, scheduler.workers.monotonic_ms
-    rosters = {queue: x for queue, x in scheduler.ready.rosters.items() if _may_have_leftovers(x)}
+    rosters = {queue: x for queue, x in scheduler.ready.rosters.items() if x.replaced}
     if any(one not in _scans or _scans[one][0] <= clock() for one in rosters.values()):
         scanned = await _scan(services, scheduler.ready, rosters)
         until_ms = clock() + len(state.pending) // _REUSED_FROM * 1_000
@@ -58,11 +58,6 @@ async def find_leftovers(services: Services) -> ByVersion:
         for version, leftovers in _scans[roster][1].items():
             found.setdefault(version, {})[queue] = leftovers
     return found
-
-
-def _may_have_leftovers(roster: Roster) -> bool:
-    active = {(one.fleet, one.code) for one in roster.active if one.code}
-    return any((one.fleet, one.code) not in active for one in roster.replaced)
 
 
 async def _scan(

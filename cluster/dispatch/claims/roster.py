@@ -80,6 +80,7 @@ class Roster:
         current: The profiles of the running workers.
         active: Those that are not draining, and the latest of each fleet that has scaled to zero.
         draining: The draining profiles, with or without a worker.
+        replaced: Those that may have leftovers: their app has an active version, with other code.
     """
 
     def __init__(
@@ -100,8 +101,12 @@ class Roster:
         self._known = {*self.current, *self.draining, *absent.values()}
         self.active.update(one for one in absent.values() if not _is_outdated(one, latest))
         active_apps = set(latest).union(*(one.app_names for one in self.active))
-        self.replaced = {one for one in self.draining if one.app_names & active_apps}
-        """The draining profiles whose app has an active version. They take leftovers."""
+        covered = {(one.fleet, one.tasks, one.code) for one in self.active}
+        self.replaced = {
+            one
+            for one in self.draining
+            if one.app_names & active_apps and (one.fleet, one.tasks, one.code) not in covered
+        }
         self._needs: dict[tuple[Needs, str], Needs] = {}
 
     @cached_property

@@ -132,7 +132,7 @@ RULES = (
         f"{ROSTER}.needs",
         " and not self.able(needs, self.active)",
         "",
-        [STAYS],
+        ["test_draining_version_leaves_jobs_to_a_successor_that_has_scaled_to_zero"],
     ),
     Mutant(
         "leftover-is-stranded",

@@ -50,8 +50,7 @@ def test_taking_one_task_from_a_tag_set_leaves_its_other_tasks():
     sets.of(("gpu",), "b").push("b", 0, 9, 0, 2)
     gpu, a, b = frozenset({"gpu"}), frozenset("a"), frozenset("b")
     assert not sets.has(NOTHING, a)
-    assert sets.count(gpu, a) == 1
-    assert {task: count for (_, task), count in sets.by_needs()} == {"a": 1, "b": 1}
+    assert (sets.count(gpu, a), sets.by_task()) == (1, {"a": 1, "b": 1})
     assert sets.take(5, gpu, a) == ["a"]
     assert not sets.has(gpu, a)
     assert sets.take(5, gpu, b) == ["b"]

@@ -55,7 +55,7 @@ function controls({ name, draining, runs, unpinned = 0 }) {
     );
     const declared = changes.length ? [`Changed declarations: ${count(changes.length)}.`] : [];
     return [
-      `Version ${name} gets ${draining ? "any job" : "only its pinned runs"}.`,
+      `Version ${name} gets ${draining ? "any job" : "only the jobs that need it"}.`,
       ...declared,
       ...warnings,
     ].join(" ");

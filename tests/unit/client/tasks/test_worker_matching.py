@@ -135,7 +135,7 @@ async def test_due_job_goes_to_a_draining_version_once_its_successor_lacks_the_t
 
 async def test_draining_version_leaves_jobs_to_a_successor_that_has_scaled_to_zero(cluster):
     async with worker(cluster, old := sender("shop", "1")):
-        await run_briefly(cluster, sender("shop", "2"))
+        await run_briefly(cluster, sender_without_arguments("2"))
         await cluster.client().drain_version("shop@1")
         await old.aenqueue()
         await cluster.advance(MINUTE)
