@@ -53,7 +53,7 @@ from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import AttemptError, Options, RetryPolicy
+from timeball.cluster.state.schema.definitions import AttemptError, Options
 from timeball.cluster.state.schema.operations import (
     Claim,
     Expire,
@@ -538,7 +538,7 @@ def _retry_or_die(
 ) -> None:
     """Retry, dead-letter or cancel an execution after a failed or expired attempt."""
     policy = retry_of(execution)
-    reason = _dead_reason(policy, execution, attempt, non_retryable)
+    reason = dead_reasons.reason_for(policy, execution, attempt, non_retryable)
     if execution.cancel_requested and not execution.cleans_up:
         cancellation.resume_or_end(store, execution, event)
     elif reason and execution.cancel_requested:
@@ -559,20 +559,6 @@ def _retry_or_die(
         shed_details(store, execution)
         if held and execution.state is _SCHEDULED:
             store.counters.retried += 1
-
-
-def _dead_reason(
-    policy: RetryPolicy, execution: Execution, attempt: Attempt, non_retryable: bool
-) -> str:
-    """Return why an execution must not be retried (see `dead_reasons`), or "" to retry it."""
-    if non_retryable:
-        return dead_reasons.NON_RETRYABLE
-    error = attempt.error
-    if error is not None and error.error_type in policy.non_retryable_errors:
-        return dead_reasons.NON_RETRYABLE_ERROR
-    if execution.attempts_used >= policy.max_attempts:
-        return dead_reasons.EXHAUSTED_BY[attempt.outcome]
-    return ""
 
 
 def _close_attempt(

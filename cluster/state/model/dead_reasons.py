@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.records import Outcome
+from timeball.cluster.state.model.records import Attempt, Execution, Outcome
+from timeball.cluster.state.schema.definitions import RetryPolicy
 
 NON_RETRYABLE: Final = "non_retryable"
 NON_RETRYABLE_ERROR: Final = "non_retryable_error"
@@ -28,3 +29,17 @@ REASONS: Final = (*EXHAUSTED_BY.values(), NON_RETRYABLE, NON_RETRYABLE_ERROR)
 def matches_reason(reason: str, asked: str) -> bool:
     """Return whether `reason` equals `asked` or belongs to that family."""
     return reason == asked or reason.startswith(f"{asked}:")
+
+
+def reason_for(
+    policy: RetryPolicy, execution: Execution, attempt: Attempt, non_retryable: bool
+) -> str:
+    """Return why an execution must not be retried, or "" to retry it."""
+    if non_retryable:
+        return NON_RETRYABLE
+    error = attempt.error
+    if error is not None and error.error_type in policy.non_retryable_errors:
+        return NON_RETRYABLE_ERROR
+    if execution.attempts_used >= policy.max_attempts:
+        return EXHAUSTED_BY[attempt.outcome]
+    return ""

@@ -14,7 +14,7 @@ RETRIES = (
     Mutant(
         "attempts-are-unbounded",
         "An execution is started at most max_attempts times.",
-        f"{LEASES}::_dead_reason",
+        "cluster/state/model/dead_reasons.py::reason_for",
         "if execution.attempts_used >= policy.max_attempts:",
         "if False:",
         ["test_execution_whose_leases_always_expire_becomes_a_dead_letter"],
@@ -22,7 +22,7 @@ RETRIES = (
     Mutant(
         "one-attempt-too-many",
         "N attempts are N starts, on every path.",
-        f"{LEASES}::_dead_reason",
+        "cluster/state/model/dead_reasons.py::reason_for",
         "execution.attempts_used >= policy.max_attempts",
         "execution.attempts_used > policy.max_attempts",
         ["test_job_starts_exactly_max_attempts_times_however_its_attempts_end"],
@@ -30,7 +30,7 @@ RETRIES = (
     Mutant(
         "non-retryable-failure-is-retried",
         "A failure that its worker marks as non-retryable makes a dead letter at once.",
-        f"{LEASES}::_dead_reason",
+        "cluster/state/model/dead_reasons.py::reason_for",
         "if non_retryable:",
         "if False:",
         ["test_non_retryable_failure_makes_a_dead_letter_at_once"],
@@ -38,7 +38,7 @@ RETRIES = (
     Mutant(
         "non-retryable-error-type-is-retried",
         "An error type that the policy lists as non-retryable is not retried.",
-        f"{LEASES}::_dead_reason",
+        "cluster/state/model/dead_reasons.py::reason_for",
         "error is not None and error.error_type in policy.non_retryable_errors",
         "False",
         ["test_error_type_listed_as_non_retryable_makes_a_dead_letter_at_once"],
