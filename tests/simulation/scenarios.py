@@ -255,6 +255,7 @@ BATCHES = mixed(
 )
 AUDIT = Scenario(3, audit=True)
 DEPLOYS = Scenario(8, patches=[(deploys, "MEAN_PAUSE_S", 0.5), ENDS_AT_A_VIOLATION], deploys=True)
+DRAINS = Scenario(5, patches=[*DEPLOYS._patches, (deploys, "OPERATES", 1.0)], deploys=True)
 STALLING_STORE = Scenario(6, patches=[(store, "CONDITIONS", ("stalled",) * 99)], store=True)
 STORE = Scenario(
     3,
@@ -343,6 +344,9 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "cancel-is-not-audited": (AUDIT, {"audit_lost"}),
     "misfit-is-not-declined": (DEPLOYS, {"declined_fails"}),
     "declined-job-returns-to-its-code": (DEPLOYS, {"declined_spins"}),
+    "any-job-is-a-leftover": (DRAINS, {"draining_begins"}),
+    "in-charge-draining-declares": (DRAINS, {"draining_declares"}),
+    "restart-value-keeps-the-pin": (DEPLOYS, {"declined_pinned"}),
     "child-has-no-version": (DEPLOYS, {"pinned"}),
     "ended-run-is-still-counted": (DEPLOYS, {"pinned_count"}),
     "store-call-outlasts-its-deadline": (STALLING_STORE, {"deadline"}),

@@ -16,6 +16,7 @@ from mutants.raft import change_rules, flow_rules
 from mutants.state import (
     audit_rules,
     debounce_rules,
+    declaration_rules,
     idempotency_rules,
     lifecycle_rules,
     outbox_rules,
@@ -50,6 +51,9 @@ _OTHERS = (
     "misfit-is-not-declined",
     "declined-job-returns-to-its-code",
     "child-has-no-version",
+    "any-job-is-a-leftover",
+    "restart-value-keeps-the-pin",
+    "in-charge-draining-declares",
     "lost-batch-uses-every-attempt",
     "failed-call-fails-every-job",
     "batch-mixes-keys",
@@ -71,6 +75,7 @@ _ALL: dict[str, Mutant] = {
         *batch_rules.RULES,
         *audit_rules.RULES,
         *deploy_rules.RULES,
+        *declaration_rules.RULES,
         *workflow_rules.RULES,
     )
 }

@@ -1,9 +1,10 @@
 """Real workers of three versions of one app, which are replaced by other versions at random.
 
 Version 1 lacks an argument that version 3 requires. Clients of all versions submit pinned runs with
-children, and an operator drains, resumes and moves versions. Once the faults have ended, each
-version has a worker, and every job must end without having failed for its arguments. The client
-also calls the task by its name, which must follow one version's declaration as a whole.
+children, half of which restart, and an operator drains, resumes and moves versions. Once the faults
+have ended, each version has a worker and one is active. Every job must then end without having
+failed for its arguments. The client also calls the task by its name, which must follow one
+version's declaration as a whole.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 VERSIONS = ("1", "2", "3")
 MEAN_PAUSE_S = 1.0
 """Between two submits."""
+OPERATES = 0.3
+"""The share of the submits after which the operator acts."""
 MOVES = 0.3
 """The share of the operator's actions that move runs."""
 MOVED_TO = "deployed@2"
@@ -58,6 +61,8 @@ def make_app(version: str, workload: DeployWorkload) -> App:
     async def work(number: int, sleep_ms: int) -> None:
         run = current_execution()
         workload.ran(number, await run.checkpoint("begin", _same, version), version)
+        if number % 2 and not run.restart_value(bool, False):
+            run.restart(True)
         await run.sleep("sleep", sleep_ms)
         await run.call("child", child.step(number, version))
 
@@ -114,6 +119,14 @@ class DeployWorkload:
         self._terms: set[int] = set()
         self._declared: TaskDeclaration | None = None
         self._declared_s = 0.0
+        self._declarers: list[str] = []
+        """The versions whose declarations have been in effect, in order."""
+        self._is_handed_over = False
+        """Whether the operator has sent a drain or a resume, which may restore a declaration."""
+        self._was_draining: set[str] = set()
+        """The draining versions before the entry that is being checked."""
+        self._misfits: set[int] = set()
+        """The jobs that were leased to a version that does not understand them."""
 
     def start(self) -> list[DeployWorkload | WorkerHost]:
         """Return the clients that must end before the final checks."""
@@ -151,6 +164,12 @@ class DeployWorkload:
         for one in applied.touched:
             if isinstance(one, Execution) and one.job.queue == DEPLOYED:
                 self._follow(one)
+        self._was_draining = set(state.draining_versions)
+
+    def _is_draining(self, version: str) -> bool:
+        """Whether a version was draining throughout the entry."""
+        name = f"deployed@{version}"
+        return name in self._was_draining and name in self._state.draining_versions
 
     def _follow_declaration(self, new: TaskDeclaration | None) -> None:
         old, now_s = self._declared, self.around.loop.time()
@@ -159,7 +178,12 @@ class DeployWorkload:
         if new is None or new == old:
             return
         self.counts["task declarations"] += 1
-        if old and new.fingerprint in old.superseded and now_s - self._declared_s < HOLD_S / 2:
+        (version,) = msgspec.msgpack.decode(new.definition)["options"]["tags"]
+        self._declarers.append(version)
+        if self._is_draining(version):
+            self.around.violated(f"draining_declares: version {version} has declared its task")
+        is_held = now_s - self._declared_s < HOLD_S / 2 and not self._is_handed_over
+        if old and new.fingerprint in old.superseded and is_held:
             self.around.violated("declared_task_undone: an older worker has undone a declaration")
         self._declared, self._declared_s = new, now_s
 
@@ -170,10 +194,23 @@ class DeployWorkload:
         if version == ("1" if has_note else "3") or (has_note and not is_marked):
             self.around.violated(f"declared_task_call: job {job.id} does not fit version {version}")
 
+    def _check_lease(self, execution: Execution) -> None:
+        """All versions have the task, so a draining one begins only what another has declined."""
+        job, version = execution.job, self.version_of[execution.latest.worker]
+        pin = execution.table and execution.table.pin
+        if pin and pin.token == execution.token and self._is_draining(version):
+            self.counts["leftovers"] += 1
+            if job.id not in self._misfits:
+                self.around.violated(f"draining_begins: version {version} has begun job {job.id}")
+        if version == ("1" if "note" in msgspec.msgpack.decode(job.payload)["args"] else "3"):
+            self._misfits.add(job.id)
+
     def _follow(self, execution: Execution) -> None:
         job, violated = execution.job.id, self.around.violated
         if execution.job.options.task == "order":
             self._check_call(execution.job)
+            if execution.token and execution.token not in self._pins_of_lease:
+                self._check_lease(execution)
         self._pins_of_lease.setdefault(
             execution.token, {self._pins.get(job, ""), execution.version}
         )
@@ -190,8 +227,10 @@ class DeployWorkload:
             declines = self._declines[job]
             self.counts["declines"] += attempt.token not in declines
             declines[attempt.token] = self.version_of[attempt.worker]
-            # A new leader may be the one that commits a decline, and a move forgets them.
-            most = 2 * len(self._terms) + 10 * (self._moves_all or bool(self._moved))
+            if execution.version == f"deployed@{declines[attempt.token]}":
+                violated(f"declined_pinned: job {job} stays on the version that has declined it")
+            # A new leader may be the one that commits a decline. A restart or a move forgets them.
+            most = 1 + 2 * len(self._terms) + 10 * (self._moves_all or bool(self._moved))
             if max(Counter(declines.values()).values()) > most:
                 violated(f"declined_spins: job {job} returns to a version that has declined it")
         if has_ended and execution.state is not ExecutionState.SUCCEEDED:
@@ -207,7 +246,7 @@ class DeployWorkload:
         while around.true_ms() < around.ends_ms:
             with contextlib.suppress(*_TEMPORARY, Conflict, NotFound):
                 await self._submit(number := number + 1)
-                if self.rng.random() < 0.3:
+                if self.rng.random() < OPERATES:
                     await self._operate()
             await asyncio.sleep(min(self.rng.expovariate(1 / MEAN_PAUSE_S), 2 * MEAN_PAUSE_S))
         if number:
@@ -233,7 +272,8 @@ class DeployWorkload:
         rng, client = self.rng, self._client
         version = f"deployed@{rng.choice(VERSIONS)}"
         if rng.random() >= MOVES:
-            await rng.choice([client.drain_version, client.resume_version])(version)
+            self._is_handed_over = True
+            await rng.choice([client.drain_version, self._resume])(version)
             return
         if rng.random() < 0.2:
             self._moves_all, selection = True, {"version": version}
@@ -242,6 +282,14 @@ class DeployWorkload:
             self._moved.add(number)
             selection = {"execution_id": execution_id}
         self.counts["runs moved"] += (await client.move_runs(to=MOVED_TO, **selection)).moved
+
+    async def _resume(self, name: str) -> None:
+        """A version that starts meanwhile may replace the restored declaration at once."""
+        version, before = name.partition("@")[2], len(self._declarers)
+        has_declared = version in self._declarers
+        warnings = (await self._client.resume_version(name)).warnings
+        if has_declared and not warnings and version not in self._declarers[before - 1 :]:
+            self.around.violated(f"resumed_undeclared: the task of {name} is not restored")
 
     async def _finish(self) -> None:
         around = self.around
@@ -252,10 +300,10 @@ class DeployWorkload:
         ends_s = around.loop.time() + END_S
         while around.loop.time() < ends_s:
             with contextlib.suppress(*_TEMPORARY, Conflict):
-                for version in list(self._state.draining_versions):
-                    await self._client.resume_version(version)
+                if len(self._state.draining_versions) == len(VERSIONS):
+                    await self._resume(f"deployed@{self.rng.choice(VERSIONS)}")
             await asyncio.sleep(0.5)
-            if not (self._unfinished or self._state.draining_versions):
+            if not self._unfinished:
                 return
         around.violated(f"deploy_stuck: jobs {sorted(self._unfinished)[:5]} do not end")
 
