@@ -22,7 +22,6 @@ from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
-    ExecutionState,
     Job,
     JobRecord,
     JobState,
@@ -144,7 +143,7 @@ class Capture:
             elif kind == EventKind.REPLAYED and name not in died:  # or its death has no row
                 removal = rows.REPLAYED
             else:
-                if state in (ExecutionState.DEAD, ExecutionState.CANCELLED):
+                if state in (rows.DEAD, rows.CANCELLED, rows.SKIPPED):
                     died.add(name)
                 continue
             row = (

@@ -26,7 +26,13 @@ from timeball.cluster.state.archived.dead_letters import PART_BYTES, max_parts, 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
-from timeball.cluster.state.model.workflows import CANCELLED, DEAD, Workflow, workflow_id_of
+from timeball.cluster.state.model.workflows import (
+    CANCELLED,
+    DEAD,
+    SKIPPED,
+    Workflow,
+    workflow_id_of,
+)
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.durable import CheckpointStatus
@@ -156,7 +162,7 @@ def add_warning(call: ScopedCall, warning: str) -> None:
 
 async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
     has_level = call.services.state.level >= feature_levels.DURABLE_TASKS
-    has_overdue = _resumes_overdue(call) and workflow.counts[CANCELLED]
+    has_overdue = _resumes_overdue(call) and workflow.counts[CANCELLED] + workflow.counts[SKIPPED]
     if not (has_level and workflow.finished_ms and (workflow.counts[DEAD] or has_overdue)):
         return []
     steps = [
@@ -218,8 +224,10 @@ def _failed_children(call: ScopedCall, table: ExecutionTable | None) -> list[tup
 
 
 def _cancelled_children(call: ScopedCall, execution: Execution) -> list[tuple[int, int]]:
-    """Return the same for an execution that a deadline has stopped."""
-    if execution.table is None or not overdue.can_resume(call.services.state.level, execution):
+    """Return the same for an execution that has run out of time."""
+    if execution.table is None or not overdue.can_resume(
+        call.services.state.level, call.services.state.log_time_ms, execution
+    ):
         return []
     return _failed_children(call, overdue.uncancelled(execution.table))
 
@@ -249,7 +257,7 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
                 related.append(Related(*identity, record))
                 named += _failed_children(call, table)
                 size += len(record)
-            elif overdue.can_resume(state.level, archived.execution):
+            elif overdue.can_resume(state.level, state.log_time_ms, archived.execution):
                 record = encode_letter(archived.record, archived.execution, None)
                 related.append(Related(*identity, record))
                 named += _cancelled_children(call, archived.execution)

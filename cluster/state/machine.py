@@ -326,6 +326,8 @@ class StateMachine(StateReader):
         assert store.job_ids_left >= 0, "the entry needs more job ids than it has"
         if store.workflows.graphs:
             agenda.advance(store)
+        if store.reconfigured:
+            deadlocks.check_reconfigured(store)
         if store.durable.abandoned:
             children.cancel_abandoned(store)
         trim(store)

@@ -13,7 +13,7 @@ def render_mermaid() -> str:
     for source, event, target, guard in TRANSITIONS:
         label = event.name.lower() + (f" ({guard})" if guard else "")
         lines.append(f"    {source.name.lower()} --> {target.name.lower()}: {label}")
-    leaving = {row.source for row in TRANSITIONS}
+    leaving = {row.source for row in TRANSITIONS if row.event.name != "REPLAY"}
     reached = {row.target for row in TRANSITIONS}
     lines += [f"    {state.name.lower()} --> [*]" for state in sorted(reached - leaving)]
     return "\n".join(lines) + "\n"

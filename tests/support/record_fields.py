@@ -34,6 +34,7 @@ from timeball.cluster.state.schema.operations import (
     DeclareQueue,
     DeclareTask,
     DrainVersion,
+    ExpectReply,
     HoldLimit,
     InstructWorker,
     LetThrough,
@@ -204,8 +205,19 @@ def sample_states():
         Audited("ops", "pauseQueue", "t", "t", ConfigureQueue("t", -1, QueueChange("paused")), note)
     )
     busy.apply(Audited("app", "signIn", note=AuditNote(note.retention)))
-    others = [durable_state(), limited_state(), requests_state()]
+    others = [durable_state(), limited_state(), requests_state(), copies_state()]
     return [*machines, driver.machine, busy.machine, *others]
+
+
+def copies_state():
+    """A dead and a leased asker, each with the copy of a reply."""
+    driver = DurableDriver()
+    asked, *askers = [driver.submit() for _ in range(3)]
+    driver.write(asked, "reply", value=b"\x01", message="$replied/a")
+    for asker in askers:
+        driver.apply(ExpectReply(driver.lease(asker), (asked.job.id, asked.nominal_ms, "a")))
+    driver.fail(askers[0])
+    return driver.machine
 
 
 def requests_state():

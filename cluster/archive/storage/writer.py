@@ -34,6 +34,7 @@ from timeball.cluster.archive.rows import (
     PURGED,
     REPLAYED,
     REWOUND,
+    SKIPPED,
     Item,
     Row,
     count_rows,
@@ -295,7 +296,7 @@ class ArchiveWriter:
     def _removed(self, row: Row) -> bool:
         """Return whether a later replay or purge is known already."""
         sql = "SELECT 1 FROM removals WHERE job = ? AND nominal_ms = ? AND position > ?"
-        return row.state in (DEAD, CANCELLED) and bool(
+        return row.state in (DEAD, CANCELLED, SKIPPED) and bool(
             scalar(self._db, sql, row.job, row.nominal_ms, row.position)
         )
 

@@ -18,6 +18,7 @@ from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.requests import status_of
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.workflows import ACTIVE, workflow_id_of
 from timeball.cluster.state.schema import feature_levels as levels
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
 from timeball.cluster.state.schema.requests import PREDECESSOR, RequestStatus, awaited_by
@@ -41,6 +42,8 @@ class WaitKind(enum.Enum):
     """An earlier job with its debounce key."""
     OVERLAP = enum.auto()
     """Another run of its schedule."""
+    STEPS = enum.auto()
+    """All steps of the workflow that a run of a schedule has started."""
     CONCURRENCY_KEY = enum.auto()
     NAMED_LIMIT = enum.auto()
     ROOM = enum.auto()
@@ -69,6 +72,8 @@ RULES: Final = {
     WaitKind.PREDECESSOR: Rule(levels.SEND_OR_START, levels.SUCCESSOR_DEADLINES, levels.WAIT_RULES),
     WaitKind.DEBOUNCE: Rule(levels.WAIT_RULES, levels.WAIT_RULES),
     WaitKind.OVERLAP: Rule(levels.WAIT_RULES, levels.WAIT_RULES),
+    # The run of a workflow. Its steps are its work.
+    WaitKind.STEPS: Rule(levels.WAIT_RULES),
     # Capacity and operators. Deadlines and expiry exist to bound these waits.
     WaitKind.CONCURRENCY_KEY: Rule(levels.HELD_KEYS),
     WaitKind.NAMED_LIMIT: Rule(),
@@ -125,9 +130,20 @@ def waits_of(store: Store, execution: Execution) -> Iterator[Wait]:
         yield from (wait_of(store, call) for call in pending_calls(execution))
 
 
+def steps_of(store: Store, run: Execution) -> Iterator[Execution | None]:
+    """Yield the active steps of a workflow's run. It ends only when all of them have."""
+    is_running = run.job.options.workflow is not None and run.state is ExecutionState.RUNNING
+    workflow = store.workflows.get(workflow_id_of(run)) if is_running else None
+    for _, subgraph in () if workflow is None else sorted(workflow.subgraphs.items()):
+        for state, job_id in zip(subgraph.states, subgraph.jobs, strict=True):
+            if state == ACTIVE:
+                yield find(store, job_id, 0)
+
+
 def awaited_executions(store: Store, execution: Execution) -> list[Execution]:
     """Return the unfinished executions that one waits for directly."""
     others = dict.fromkeys(wait.other for wait in waits_of(store, execution))
+    others |= dict.fromkeys(steps_of(store, execution))
     return [other for other in others if other is not None and other.state not in TERMINAL]
 
 

@@ -210,13 +210,14 @@ def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLette
     for one in related:
         if one.record and store.jobs.get(one.job) is None:
             letter = decode_letter(
-                one.record, one.job, one.nominal_ms, store.applied_index, or_cancelled=True
+                one.record, one.job, one.nominal_ms, store.applied_index, or_stopped=True
             )
             if letter is None or letter.definition is not None:
                 continue
-            if overdue.can_resume(store.level, letter.execution):
+            if overdue.can_resume(store.level, store.log_time_ms, letter.execution):
                 overdue.undo_cancellation(letter.execution, store.log_time_ms)
             if letter.execution.state is ExecutionState.DEAD:
+                overdue.renew_expiry(store, letter.execution)
                 letters[one.job] = letter
     return letters
 
@@ -249,7 +250,7 @@ def _make_overdue_dead(store: Store, related: list[Related]) -> list[Execution]:
     changed = []
     for one in related:
         execution = store.execution_to_change(one.job, one.nominal_ms)
-        if execution is not None and overdue.can_resume(store.level, execution):
+        if execution is not None and overdue.can_resume(store.level, store.log_time_ms, execution):
             overdue.make_dead(store, execution)
             changed.append(execution)
     return changed

@@ -78,6 +78,11 @@ class KeyHolders:
             if not borrowers:
                 del self._borrowers[name]
 
+    def holders_in(self, queues: set[str]) -> list[_Identity]:
+        """Return the holders of these queues' keys, in the same order on every node."""
+        groups = [holders for (queue, _), holders in self._by_key.items() if queue in queues]
+        return sorted(one for holders in groups for one in holders)
+
     def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
         """Return the holders that count against an execution with this right."""
         holders = self._by_key.get((queue, key))

@@ -12,11 +12,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.records import Execution, Origin, origin_of
+from timeball.cluster.state.model.records import (
+    DEADLINE_EXCEEDED,
+    RUN_OVERDUE,
+    Execution,
+    Origin,
+    origin_of,
+)
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
 EXPIRED: Final = "expired"
 """The reason recorded for an execution that was skipped because it expired."""
+OUT_OF_TIME: Final = (DEADLINE_EXCEEDED, RUN_OVERDUE, EXPIRED)
+"""The reasons with which a step that is not dead may resume."""
 NEVER_MS: Final = 0
 _GRACE_MS: Final = 10_000
 """How long a cancelled execution that will clean up may take to store its running checkpoints."""

@@ -54,6 +54,7 @@ _LATE: Final = "by the latest token, late: lease ended, not claimed since"
 _RETRY: Final = "attempts left"
 _EXHAUSTED: Final = "no attempts left, or not retryable"
 _CANCEL_ASKED: Final = "cancel was requested"
+_RESUMES: Final = "it ran out of time, and is about to resume with its parent or workflow"
 _EXPIRED: Final = "it would expire before the next attempt"
 
 _ENDS_OF_LEASE: Final[list[tuple[TransitionEvent, ExecutionState, str]]] = [
@@ -103,14 +104,11 @@ TRANSITIONS: tuple[Transition, ...] = (
         for event, to, guard in _ENDS_OF_LEASE
     ],
     Transition(_DEAD, TransitionEvent.REPLAY, _SCHEDULED, "new attempt budget"),
-    Transition(
-        _CANCELLED,
-        TransitionEvent.REPLAY,
-        _DEAD,
-        "stopped by a deadline, and about to resume with its parent or workflow",
-    ),
+    Transition(_CANCELLED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
+    Transition(_SKIPPED, TransitionEvent.REPLAY, _DEAD, _RESUMES),
 )
 
+STOPPED: Final = (_CANCELLED, _SKIPPED)
 TERMINAL: Final = frozenset(
     {_SUCCEEDED, _DEAD, _CANCELLED, _SKIPPED},
 )

@@ -13,7 +13,8 @@ import enum
 from collections import deque
 from typing import Final, TypeAlias
 
-from timeball.cluster.state.model.records import OVERDUE_REASONS, Execution
+from timeball.cluster.state.model.expiry import OUT_OF_TIME
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import (
     KEPT_RECORD,
     Usage,
@@ -156,9 +157,9 @@ class Subgraph:
         return self.prefix + self.graph.steps[place].name
 
     def is_overdue(self, place: int) -> bool:
-        """Whether a deadline has ended a step."""
+        """Whether a deadline or an expiry has ended a step."""
         end = self.ends[place]
-        return end is not None and end.reason in OVERDUE_REASONS
+        return end is not None and end.reason in OUT_OF_TIME
 
     def has_failed(self, place: int) -> bool:
         """Return whether an ended step has failed, or one of the steps that it added."""

@@ -21,6 +21,7 @@ from timeball.cluster.state.model.records import (
     options_of,
     origin_of,
 )
+from timeball.cluster.state.model.transitions import STOPPED
 from timeball.cluster.state.schema.definitions import Definition
 from timeball.cluster.state.schema.durable import Parent
 from timeball.cluster.state.snapshot.job_loader import JobLoader
@@ -109,10 +110,10 @@ def _as_ended(record: JobRecord, job: Job) -> JobRecord:
 
 
 def decode_letter(
-    encoded: bytes, job_id: int, nominal_ms: int, index: int, *, or_cancelled: bool = False
+    encoded: bytes, job_id: int, nominal_ms: int, index: int, *, or_stopped: bool = False
 ) -> DeadLetter | None:
     """Decode the letter with this identity; None if a snapshot with it would not load."""
-    states = (ExecutionState.DEAD, ExecutionState.CANCELLED if or_cancelled else None)
+    states = (ExecutionState.DEAD, *(STOPPED if or_stopped else ()))
     try:
         record = _decode(encoded)
         job, dead = record.job, record.job.execution

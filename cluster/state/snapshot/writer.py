@@ -37,7 +37,8 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.counts import ConfiguredQueue
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.transitions import STOPPED
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot import sections
@@ -50,7 +51,6 @@ BYTES_PER_CHUNK = 262_144
 """A chunk ends when it reaches either limit. A node pauses for one chunk at a time."""
 BYTES_PER_PIECE = 1_048_576
 _encode = msgspec.msgpack.Encoder().encode
-_CANCELLED: Final = ExecutionState.CANCELLED
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
 _Sections: TypeAlias = dict[int, Iterable[object]]
@@ -84,11 +84,11 @@ def _key_fields(key: IdempotencyKey) -> tuple[Any, ...]:
     return (*fields, key.covering_job()) if isinstance(key, MergedKey) else fields
 
 
-def _place(cancelled_ms: dict[int, int], ended: Execution | EndedJob) -> tuple[int, int, int]:
+def _place(stopped_ms: dict[int, int], ended: Execution | EndedJob) -> tuple[int, int, int]:
     """Return the place of a finished record, even after it is removed or has resumed."""
     if isinstance(ended, EndedJob):
         return ended.job.id, ENDED_JOB, ended.finished_ms
-    return ended.job.id, ended.nominal_ms, cancelled_ms.get(ended.job.id, ended.finished_ms)
+    return ended.job.id, ended.nominal_ms, stopped_ms.get(ended.job.id, ended.finished_ms)
 
 
 def _request_fields(request: RememberedRequest) -> tuple[Any, ...]:
@@ -125,11 +125,11 @@ def _sections_before_jobs(store: Store) -> _Sections:
 
 
 def _sections_after_jobs(
-    store: Store, workflows: WorkflowsView, cancelled_ms: dict[int, int]
+    store: Store, workflows: WorkflowsView, stopped_ms: dict[int, int]
 ) -> _Sections:
     """The iterators of the store's indexes are not affected by later changes."""
     return {
-        sections.FINISHED: map(partial(_place, cancelled_ms), iter(store.finished)),
+        sections.FINISHED: map(partial(_place, stopped_ms), iter(store.finished)),
         sections.DEAD: map(attrgetter("job.id", "nominal_ms"), list(store.dead)),
         sections.KEYS: map(_key_fields, iter(store.keys)),
         sections.REQUESTS: map(_request_fields, iter(store.requests)),
@@ -195,9 +195,9 @@ class SnapshotWriter(ChangeListener):
         self._shards = store.jobs.shards()
         self._workflows = WorkflowsView(store.workflows, self._end)
         self._before_jobs = _sections_before_jobs(store)
-        self._cancelled_ms: dict[int, int] = {}
-        """When each cancelled one-shot job that has changed since had ended."""
-        self._after_jobs = _sections_after_jobs(store, self._workflows, self._cancelled_ms)
+        self._stopped_ms: dict[int, int] = {}
+        """When each cancelled or skipped one-shot job that has changed since had ended."""
+        self._after_jobs = _sections_after_jobs(store, self._workflows, self._stopped_ms)
         for kind, section in table.of_features.items():
             part = self._before_jobs if kind < sections.JOBS else self._after_jobs
             part[kind] = section.records(store)
@@ -259,8 +259,8 @@ class SnapshotWriter(ChangeListener):
             self.older.keep_execution(execution)
         job = execution.job
         self.keep_job(job)
-        if execution.state is _CANCELLED and job.recurrence is None:
-            self._cancelled_ms.setdefault(job.id, execution.finished_ms)
+        if execution.state in STOPPED and job.recurrence is None:
+            self._stopped_ms.setdefault(job.id, execution.finished_ms)
         to_come = job.id > self._reading or job.id == self._open
         if to_come and job.recurrence is not None and execution.sequence < self._end:
             kept = self._executions.setdefault(job.id, {})

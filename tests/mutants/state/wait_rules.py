@@ -4,6 +4,14 @@ from mutants.mutant import Mutant
 
 RULES = (
     Mutant(
+        "cycle-through-a-workflow-lasts",
+        "The run of a workflow is stuck if one of its steps is.",
+        "cluster/state/apply/durable/deadlocks.py::_Search._is_stuck",
+        "self._has_stuck_step(execution)",
+        "False",
+        ["test_step_that_waits_for_the_run_of_its_own_workflow_gets_an_error"],
+    ),
+    Mutant(
         "end-without-a-table-wakes-nothing",
         "Every end wakes the successor of a job.",
         "cluster/state/apply/executions.py::_wake_waiters",
@@ -103,7 +111,7 @@ RULES = (
         "resumed-child-changes-a-snapshot",
         "A snapshot has a cancelled job as it was, although it resumes.",
         "cluster/state/snapshot/writer.py::_place",
-        "cancelled_ms.get(ended.job.id, ended.finished_ms)",
+        "stopped_ms.get(ended.job.id, ended.finished_ms)",
         "ended.finished_ms",
         ["test_replay_resumes_an_overdue_child_while_a_snapshot_is_written"],
     ),

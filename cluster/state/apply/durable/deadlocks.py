@@ -8,6 +8,7 @@ which kinds of wait count.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -46,6 +47,14 @@ def fail_existing_cycles(store: Store) -> None:
     for waiter in store.durable.all_waiters():
         if waiter.token:  # a successor cannot handle an error
             fail_deadlocked_calls(store, waiter)
+
+
+def check_reconfigured(store: Store) -> None:
+    """A lower limit for the keys of a queue may close cycles among their holders."""
+    if store.level >= WAIT_RULES:
+        for identity in store.durable.keys.holders_in(set(store.reconfigured)):
+            if (holder := store.execution(*identity)) is not None:
+                fail_deadlocked_calls(store, holder)
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
@@ -93,6 +102,10 @@ class _Search:
     def _follows(self, kind: WaitKind) -> bool:
         return self._store.level >= RULES[kind].forms_cycles
 
+    def _has_stuck_step(self, run: Execution) -> bool:
+        steps = islice(waits.steps_of(self._store, run), max(_MAX_STEPS - self._steps, 0))
+        return not run.cancel_requested and any(map(self._is_stuck, steps))
+
     def _has_stuck_key(self, execution: Execution) -> bool:
         store, job = self._store, execution.job
         configured = store.configured.get(job.queue)
@@ -110,7 +123,7 @@ class _Search:
         if execution is None:
             return False
         if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
-            return False
+            return self._follows(WaitKind.STEPS) and self._has_stuck_step(execution)
         if execution in self._assumed:
             return True
         self._steps += 1

@@ -18,14 +18,13 @@ from timeball.cluster.state.apply.durable.successors import give_key_back
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState, has_failed
-from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.transitions import STOPPED, TERMINAL
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus, Ending
 from timeball.cluster.state.store import Store
 
-_STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
 CANCELLED_WITH_PARENT: Final = AttemptError(
     durable.CHILD_CANCELLED, "the child was cancelled with its parent"
 )
@@ -45,7 +44,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     for key in table.requests:
         store.durable.discard_asker(execution, key)
     table.abandoned = table.failure_reported = False
-    if execution.cancel_requested or execution.state in _STOPPED:
+    if execution.cancel_requested or execution.state in STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
     table.scope = ()
     give_key_back(store, execution)

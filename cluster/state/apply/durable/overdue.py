@@ -1,6 +1,7 @@
-"""Lets a child or a step that a deadline has stopped resume with its parent or its workflow.
+"""Lets a child or a step that has run out of time resume with its parent or its workflow.
 
-It has failed, and a new job would repeat its steps with new keys. So it first becomes a dead
+It has missed its deadline, or has expired between two attempts.
+A new job would repeat its steps with new keys. So it first becomes a dead
 letter, and is then replayed like any other. So are the descendants that were cancelled with it.
 """
 
@@ -13,59 +14,71 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.endings import CANCELLED_WITH_PARENT
 from timeball.cluster.state.model.durable import ExecutionTable
-from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.transitions import TransitionEvent, move
+from timeball.cluster.state.model.transitions import STOPPED, TransitionEvent, move
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
 from timeball.cluster.state.store import Store
 
+_OUT_OF_TIME: Final = (durable.DEADLINE_ERROR, durable.CHILD_EXPIRED)
 _CLEANUP: Final = "$cleanup"
 """The checkpoint that precedes those of a clean-up."""
 
 
 def was_stopped(call: Checkpoint) -> bool:
-    """Return whether a deadline, or the end of its parent, has cancelled the child of a call."""
-    is_overdue = call.error is not None and call.error.error_type == durable.DEADLINE_ERROR
+    """Return whether a deadline, an expiry or the end of its parent has stopped a call's child."""
+    is_overdue = call.error is not None and call.error.error_type in _OUT_OF_TIME
     return is_overdue or call.error == CANCELLED_WITH_PARENT
 
 
-def can_resume(level: int, execution: Execution) -> bool:
-    """Return whether a cancelled execution has begun work that no clean-up step has undone."""
-    if level < feature_levels.RESUMED_OVERDUE or execution.state is not ExecutionState.CANCELLED:
+def can_resume(level: int, now_ms: int, execution: Execution) -> bool:
+    """Return whether a stopped execution has begun work that no clean-up step has undone."""
+    if level < feature_levels.RESUMED_OVERDUE or execution.state not in STOPPED:
         return False
-    cleanup = () if execution.table is None else _cleanup_of(execution.table)
-    has_undone = any(not name.startswith(durable.OWN_PREFIX) for name in cleanup)
+    table = execution.table or ExecutionTable()
+    if 0 < execution.job.options.expires_ms <= now_ms and not table.has_suspended:
+        return False
+    if execution.state is ExecutionState.SKIPPED and not table.checkpoints:
+        return False
+    has_undone = any(not name.startswith(durable.OWN_PREFIX) for name in _cleanup_of(table))
     return execution.token > 0 and execution.job.recurrence is None and not has_undone
 
 
 def make_dead(store: Store, execution: Execution) -> None:
     """Move an execution that `can_resume` from the finished ones to the dead letters."""
     store.will_change(execution)
+    counts = store.queues[execution.job.queue]
+    counts.cancelled -= execution.state is ExecutionState.CANCELLED
+    counts.skipped -= execution.state is ExecutionState.SKIPPED
+    counts.dead += 1
     store.refund(execution)
     store.finished_bytes -= kept_bytes(execution)
     store.no_longer_finished.append(execution)
     undo_cancellation(execution, store.log_time_ms)
+    renew_expiry(store, execution)
     store.dead[execution] = None
     store.dead_bytes += kept_bytes(execution)
     store.charge(execution)
-    counts = store.queues[execution.job.queue]
-    counts.cancelled -= 1
-    counts.dead += 1
 
 
 def undo_cancellation(execution: Execution, now_ms: int) -> None:
-    """Change the record of a cancelled execution into that of one that has just died."""
+    """Change the record of a stopped execution into that of one that has just died."""
     move(execution, TransitionEvent.REPLAY, ExecutionState.DEAD)
     execution.job.state = JobState.COMPLETED
     execution.cancel_requested = False
     execution.finished_ms, execution.due_ms = now_ms, min(execution.due_ms, now_ms)
     if execution.table is not None:
         execution.table = uncancelled(execution.table)
-    if expires_ms(execution):  # it has started in time
-        execution.table = execution.table or ExecutionTable()
-        execution.table.has_suspended = True
+    elif execution.job.options.expires_after_ms:
+        execution.table = ExecutionTable()  # for `renew_expiry`
+
+
+def renew_expiry(store: Store, dead: Execution) -> None:
+    """Count `expires_after_ms` from now, as it would for a new job in the place of this one."""
+    has_level = store.level >= feature_levels.RESUMED_OVERDUE
+    if has_level and dead.table is not None and dead.job.options.expires_after_ms:
+        dead.table.expiry_from_ms = store.log_time_ms
 
 
 def uncancelled(cancelled: ExecutionTable) -> ExecutionTable:

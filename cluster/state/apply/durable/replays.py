@@ -124,11 +124,16 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
             table.recent_failures.append(name)
             continue
         child = None if failed.child is None else child_of(store, failed.child[0])
-        if child and overdue.was_stopped(failed) and overdue.can_resume(store.level, child):
+        if (
+            child
+            and overdue.was_stopped(failed)
+            and overdue.can_resume(store.level, store.log_time_ms, child)
+        ):
             overdue.make_dead(store, child)
         child = _usable_child(child, failed)
         if child is not None and child.state is ExecutionState.DEAD:
             store.will_change(child)
+            overdue.renew_expiry(store, child)
             if reopen(store, child) is ItemResult.ACCEPTED:
                 replayed.append(child)
             else:

@@ -15,13 +15,8 @@ from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
 from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import (
-    OVERDUE_REASONS,
-    RUN_OVERDUE,
-    Execution,
-    ExecutionState,
-    JobState,
-)
+from timeball.cluster.state.model.expiry import OUT_OF_TIME
+from timeball.cluster.state.model.records import RUN_OVERDUE, Execution, ExecutionState, JobState
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
     CANCEL_FORCED,
@@ -98,9 +93,15 @@ def _release(store: Store, subgraph: Subgraph, place: int) -> None:
 def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
     """Replay a retried step's dead letter, so that its execution id and attempts continue."""
     ended = child_of(store, subgraph.jobs[place])
-    if ended and ended.reason in OVERDUE_REASONS and overdue.can_resume(store.level, ended):
+    if (
+        ended
+        and ended.reason in OUT_OF_TIME
+        and overdue.can_resume(store.level, store.log_time_ms, ended)
+    ):
         overdue.make_dead(store, ended)
     execution = _dead_letter(store, subgraph.jobs[place])
+    if execution is not None:
+        overdue.renew_expiry(store, execution)
     if execution is not None and replay_dead(store, execution) is ItemResult.ACCEPTED:
         return execution
     _unlink(store, subgraph, place, WORKFLOW_RETRIED)

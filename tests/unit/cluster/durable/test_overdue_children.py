@@ -116,3 +116,24 @@ async def test_overdue_job_and_its_child_resume_with_their_ids(history_nodes, ow
     await nodes.run(2, queue="other")
     archived = await nodes.nodes["a"].group.services.archive.search(Filter(queue="ships"), None, 9)
     assert [one.execution.state for one in archived.items] == [ExecutionState.SUCCEEDED]
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("dies", [False, True])
+@pytest.mark.parametrize("is_absolute", [False, True])
+def test_begun_job_resumes_after_its_expiry_unless_that_is_absolute(
+    driver, is_step, dies, is_absolute
+):
+    options = Options(expires_after_ms=1_000, expires_ms=is_absolute * (driver.now_ms + 1_000))
+    parent = driver.submit()
+    driver.create("a", a={"options": options})
+    run = driver.execution("a") if is_step else driver.call(parent, "child", options=options)
+    driver.write(run, "paid")
+    driver.now_ms += 5_000
+    driver.fail(run, final=dies)
+    ended = run.state
+    driver.fail(parent)
+    driver.replay(parent)
+    driver.retry()
+    assert run.state is (ended if is_absolute else ExecutionState.SCHEDULED)
+    assert driver.can_claim(run) is not is_absolute

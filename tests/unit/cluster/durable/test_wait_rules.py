@@ -1,17 +1,26 @@
 """What each kind of wait means for wake-ups, deadlines, expiry and the search for cycles."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from support.workflows.durable_driver import DurableDriver, identity
-from support.workflows.state_driver import JOB
+from support.workflows.state_driver import JOB, steps
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema import operations as op
-from timeball.cluster.state.schema.definitions import Debounce, Every, KeyRule, Options, Timetable
+from timeball.cluster.state.schema.definitions import (
+    Debounce,
+    Every,
+    KeyRule,
+    Options,
+    StoredWorkflow,
+    Timetable,
+)
 from timeball.cluster.state.schema.durable import Activity, CheckpointKind, CheckpointStatus
 from timeball.cluster.state.schema.requests import CLOSE, AwaitedReply
 from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.state.schema.settings import QueueChange
 
 KEY = {"idempotency_key": "k", "key_rule": KeyRule(until_ended=True)}
 LIMITED = Options(deadline_ms=5_000)
@@ -242,3 +251,29 @@ def test_run_that_waits_for_the_one_behind_it_gets_an_error(driver, line):
         advance(driver, first.job)
     assert status(first) is CheckpointStatus.FAILED
     assert first.table.checkpoints["wait"].error.error_type == durable.DEADLOCK
+
+
+def test_step_that_waits_for_the_run_of_its_own_workflow_gets_an_error(driver):
+    template = StoredWorkflow(
+        steps=msgspec.msgpack.encode(steps("a", "b")), queues=("q",), step_count=2
+    )
+    timetable = Timetable((Every(HOUR_MS, 0),))
+    run = driver.submit(options=Options(workflow=template), timetable=timetable)
+    driver.apply(op.StartWorkflowRuns([identity(run)]))
+    (driver.id,) = driver.machine.workflows.by_id
+    outsider, step = driver.submit(), driver.execution("b")
+    for waiter in (outsider, step):
+        wait_for(driver, waiter, run)
+        driver.suspend(waiter, "wait")
+    assert (status(outsider), status(step)) == (CheckpointStatus.PENDING, CheckpointStatus.FAILED)
+
+
+def test_cycle_that_a_lowered_limit_closes_is_noticed(driver):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=2)))
+    options = Options(concurrency_key="k", hold_key=True)
+    holder, other = driver.submit(options=options), driver.submit(options=options)
+    wait_for(driver, holder, other)
+    driver.suspend(holder, "wait")
+    assert status(holder) is CheckpointStatus.PENDING
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    assert status(holder) is CheckpointStatus.FAILED

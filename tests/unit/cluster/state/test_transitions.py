@@ -47,6 +47,7 @@ def test_only_a_replay_leaves_a_terminal_state():
     assert leaving == {
         (ExecutionState.DEAD, TransitionEvent.REPLAY, ExecutionState.SCHEDULED),
         (ExecutionState.CANCELLED, TransitionEvent.REPLAY, ExecutionState.DEAD),
+        (ExecutionState.SKIPPED, TransitionEvent.REPLAY, ExecutionState.DEAD),
     }
 
 
