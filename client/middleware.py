@@ -64,8 +64,10 @@ async def call_through(
             context.durable.rewind()
         try:
             result = await handle(context)
-        except BaseException:
+        except BaseException as error:
             context.follow_ups = earlier  # middleware may call the handler again
+            if context.durable and (hidden := context.durable.error_to_report(error)) is not error:
+                raise hidden from None
             raise
         prepared = result if type(result) is Prepared else None
         return result if prepared is None else prepared.original

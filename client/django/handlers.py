@@ -158,6 +158,8 @@ class _Attempt:
 
     def fail(self, error: BaseException) -> BaseException:
         """Return what to raise. Call it while handling `error`, which Django's logging reads."""
+        if self._context.durable is not None:
+            error = self._context.durable.error_to_report(error)
         # As in Django's own backends, a return value that is not JSON is a `TypeError`.
         kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
         path = f"{stored_module(kind)}.{kind.__qualname__}"

@@ -33,7 +33,8 @@ class CheckpointMismatch(RetriedAnyway):
     """A checkpoint does not fit the code, as after a change of a type or of a loop's items.
 
     The attempt is retried, because another worker may have code that fits. It fails even if the
-    handler catches this, unless the error is about a message.
+    handler catches this, and each later durable call, enqueue, message or stream item raises it
+    again. Only the error about a message of the wrong type can be handled.
     """
 
 

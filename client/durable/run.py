@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -17,7 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
-from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.methods.acquisitions import AcquireCall, Acquisitions
 from timeball.client.durable.methods.call_runner import CallRunner
 from timeball.client.durable.methods.job_waits import JobWait
@@ -39,6 +40,7 @@ from timeball.client.handlers.context import ExecutionCancelled, ExecutionContex
 from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Snooze, Suspended
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
+from timeball.client.handlers.user_line import user_line
 from timeball.client.messages import RESTART_CHECKPOINT, Suspension
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
@@ -52,6 +54,8 @@ _CALLS: dict[str, type[DurableCall]] = {
     "acquire": AcquireCall,
     "wait_for": JobWait,
 }
+_REPORTING: ContextVar[Decision | None] = ContextVar("timeball_reporting", default=None)
+"""Set for the hooks and middleware that handle a run's error, which may enqueue an alert."""
 
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
@@ -73,6 +77,7 @@ class DurableRun:
         self.scopes = self._waits.scopes
         self._interruptions.on_expiry = self._waits.sequencer.note_expiry
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
+        decision.user_line = lambda: user_line(context, writer.task_of(context))
         delivered = context.delivery.durable
         self._pinned_to = "" if delivered is None else delivered.pinned_to
         self._unawaited: dict[str, None] = {}
@@ -175,7 +180,18 @@ class DurableRun:
 
     def write(self, stream: str, value: Any, value_type: Any) -> None:
         """Append to a stream."""
+        self.raise_if_failed()
         self._table.streams.write(stream, value, value_type)
+
+    def fail(self, error: Exception) -> NoReturn:
+        """Raise an error that fails the attempt even if it is caught, and stops further effects."""
+        self._decision.fail(error)
+
+    def raise_if_failed(self) -> None:
+        """Stop an effect of a task that has caught such an error. A running step may finish."""
+        error = self._decision.raised_error
+        if error is not None and INSIDE.get() is None and _REPORTING.get() is not self._decision:
+            raise error
 
     async def before_change(self, blocking: bool) -> None:
         """Return if the task may make an enqueue or another change that is not in its log."""
@@ -221,7 +237,11 @@ class DurableRun:
         if (stored := self._table.stored.get(RESTART_CHECKPOINT)) is None:
             return default
         call.name = RESTART_CHECKPOINT
-        return call.result(copied(stored))
+        try:
+            return call.decode(copied(stored))
+        except ValueError as error:
+            what = f"the value of restart is not of the given type ({error})"
+            self.fail(CheckpointMismatch(f"{what}. Make the type accept what is stored"))
 
     def expect(self, snooze: Snooze) -> None:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
@@ -256,6 +276,14 @@ class DurableRun:
         self._end_cleanup()
         self._decision.raise_if_made()
         self._call_runner.refuse_other_path()
+
+    def error_to_report(self, error: BaseException) -> BaseException:
+        """Return the attempt's error, given the function's. The caller may make changes again."""
+        if (decided := self._decision.raised_error) is None:
+            return error
+        _REPORTING.set(self._decision)
+        hides_it = isinstance(error, Exception | asyncio.CancelledError)
+        return decided if hides_it and original_error(error) is not decided else error
 
     def fire(self, timer: Any, action: Callable[[], object]) -> None:
         """Run the callback of one of the handler's timers."""
@@ -292,6 +320,8 @@ class DurableRun:
         ):
             self._end_cleanup()
         if self.suspension is None:
+            if isinstance(outcome, BaseException):
+                outcome = self.error_to_report(outcome)
             if futile := self._call_runner.raised.futile_retry(outcome):
                 return futile
             is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
@@ -321,6 +351,7 @@ class DurableRun:
 
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
+        _REPORTING.set(None)
         self._interruptions.rewind()
         self._call_runner.begin()
         self._table.streams.rewind()

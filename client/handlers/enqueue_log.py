@@ -110,10 +110,12 @@ class Enqueues:
         inside = INSIDE.get()
         if inside is not None and inside[0].execution_id == self._execution_id:
             return await send(args, kwargs)
+        if (context := calling_execution()).durable is not None:
+            context.durable.raise_if_failed()
         self.has_transactional |= is_transactional
         if is_transactional or (self.is_incomplete and not self._stored):
             return await send(args, kwargs)
-        if (context := calling_execution()).suspending and not UNCHECKED.get():
+        if context.suspending and not UNCHECKED.get():
             context.warn(
                 f"the task has called {_shown(method)} while it was suspending, as in "
                 "a `finally` block, which happens at each suspension. Make the call in a "

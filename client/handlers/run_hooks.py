@@ -206,6 +206,8 @@ def closing_hooks(
 ) -> Iterator[tuple[HookKind, Hook]]:
     """Yield the hooks to call after the function. Without `may_fail`, the attempt goes on."""
     context = run.context
+    if run.error is not None and context.durable is not None:
+        run.error = context.durable.error_to_report(run.error)
     if _ends_overdue_cleanup(run):
         context.notes[OVERDUE_NOTE] = False
     has_stopped = may_fail and (run.error is not None or context.suspending)

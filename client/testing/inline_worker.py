@@ -294,8 +294,8 @@ class InlineWorker:
             if context.durable is None and not is_snooze:
                 raise
             result = context.start_durable().end(error)
-            if isinstance(result, Exception) and result.__cause__ is error:
-                raise result from error  # a retry would be futile
+            if isinstance(result, Exception) and result is not error:
+                raise result from error  # the run has decided on another error
             if not context.suspending or isinstance(error, KeyboardInterrupt):
                 raise
         finally:

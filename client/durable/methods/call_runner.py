@@ -424,7 +424,7 @@ class CallRunner:
         try:
             with self._table.streams.creating(call):
                 fields = await call.create(blocking)
-        except CheckpointError as error:
+        except (CheckpointError, CheckpointMismatch) as error:
             self._decision.fail(error)
         finally:
             with suppress(ValueError):  # an abandoned coroutine is closed in another context

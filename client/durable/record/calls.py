@@ -256,11 +256,15 @@ class ReceiveCall(DurableCall):
         if stored.status == "timed_out":
             raise ReceiveTimeout(f"no message {self.given_name!r} arrived within its timeout")
         try:
-            return decode_message(self._type, stored.value)
+            return self.decode(stored)
         except ValueError as error:
             raise CheckpointMismatch(
                 f"the message of {self.name!r} is not of the given type ({error})"
             ) from None
+
+    def decode(self, stored: Checkpoint) -> Any:
+        """Return the value as the given type. Raises ValueError."""
+        return decode_message(self._type, stored.value)
 
     def skip_request(self) -> ReceiveCall:
         """Return the receive through which an operator skips this one's message."""

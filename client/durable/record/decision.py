@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
-from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
@@ -34,6 +34,7 @@ class Decision:
         self.has_ended = False
         """Whether the handler has returned or raised."""
         self.on_change: Callable[[], None] = lambda: None
+        self.user_line: Callable[[], str] = lambda: ""
         self.stored: Collection[str] = ()
         """The names of the checkpoints."""
         self.has_written = False
@@ -56,6 +57,12 @@ class Decision:
     def is_made(self) -> bool:
         """Whether there is a suspension or an error."""
         return self.error is not None or self.suspension is not None
+
+    @property
+    def raised_error(self) -> Exception | None:
+        """The error, if the handler has seen it. All that the handler does later rests on it."""
+        is_raised = self.error is not None and self.error.__traceback__ is not None
+        return self.error if is_raised and not self._context.is_interrupted else None
 
     def report(self, **fields: Any) -> Suspension:
         """Return a suspension of this lease."""
@@ -96,6 +103,8 @@ class Decision:
     def fail(self, error: Exception | str) -> NoReturn:
         """Record an error, and raise what is decided. A text is a `CheckpointError`."""
         error = CheckpointError(error) if isinstance(error, str) else error
+        if isinstance(error, CheckpointMismatch) and not self.is_made:
+            error.args = (": ".join(filter(None, (self.user_line(), str(error)))),)
         self.record(error)
         self.raise_if_made()
         raise error

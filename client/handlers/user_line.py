@@ -1,0 +1,53 @@
+"""Finds the line of a handler's own code that has led to a call. Only error messages use it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from itertools import takewhile
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.exits import ORIGINS
+from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.transport.scopes import current_loop
+
+_NEVER_THE_USERS = sys.stdlib_module_names | {"timeball"}
+
+
+def user_line(context: ExecutionContext, handler_task: asyncio.Task[Any] | None) -> str:
+    """Return "file:line" of the innermost frame outside libraries; "" if there is none.
+
+    An application that is installed looks like a library, so its outermost frame is used.
+    """
+    frames = [x for x in _frames(context, handler_task) if _package_of(x) not in _NEVER_THE_USERS]
+    own = [x for x in frames if "-packages" not in x.f_code.co_filename] or frames[-1:]
+    return f"{own[0].f_code.co_filename}:{own[0].f_lineno}" if own else ""
+
+
+def _frames(
+    context: ExecutionContext, handler_task: asyncio.Task[Any] | None
+) -> Iterator[FrameType]:
+    """A library may call from a task or thread of its own, for which the handler then waits."""
+    stack = (frame for frame, _ in walk_stack(sys._getframe()))
+    yield from takewhile(lambda frame: _package_of(frame) != "asyncio", stack)
+    task = asyncio.current_task() if current_loop() else handler_task
+    while task is not None:
+        yield from reversed(list(_awaiting(task.get_coro())))
+        task = origin.parent() if (origin := ORIGINS.get(task)) else None
+    thread = HANDLER_THREADS.get(context)
+    if thread and (innermost := sys._current_frames().get(thread.ident or 0)):
+        yield from (frame for frame, _ in walk_stack(innermost))
+
+
+def _awaiting(coroutine: Any) -> Iterator[FrameType]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]

@@ -1,0 +1,118 @@
+"""A mismatch fails its attempt before any new effect, whatever the task does with the error."""
+
+import asyncio
+import linecache
+import re
+from contextlib import suppress
+
+import pytest
+
+from support.tasks.replays import HOUR, result_of, started
+from timeball.client import NonRetryable, Retry, TaskFailed, current_execution, task
+
+MAILS = []
+
+
+@task
+async def mail(text: str) -> None:
+    MAILS.append(text)
+
+
+async def old_quote() -> str:
+    return "ten"
+
+
+async def new_quote() -> int:
+    return 10
+
+
+def deployed(new_code):
+    """Return a task that stores a quote, and resumes with `new_code`."""
+    MAILS.clear()
+
+    @task(retry=Retry(max_attempts=2, initial_ms=10, max_ms=10))
+    async def order() -> None:
+        if (run := current_execution()).delivery.durable is None:
+            await run.checkpoint("quote", old_quote)
+            await run.sleep("pause", HOUR)
+        await new_code(run)
+
+    return order
+
+
+async def give_up(_run):
+    raise NonRetryable("no quote")
+
+
+async def write(run):
+    run.write("news", "no quote")
+
+
+FALLBACKS = {
+    "checkpoint": lambda run: run.checkpoint("mail", mail.function, "no quote"),
+    "enqueue": lambda _: mail.aenqueue("no quote"),
+    "message": lambda run: run.client.send_message(run.execution_id, "no quote"),
+    "stream": write,
+    "other error": give_up,
+}
+
+
+@pytest.mark.parametrize("fallback", FALLBACKS)
+async def test_a_fallback_neither_runs_nor_hides_the_mismatch(fallback):
+    async def new_code(run):
+        with suppress(Exception):
+            await run.checkpoint("quote", new_quote)
+        await FALLBACKS[fallback](run)
+
+    async with started(deployed(new_code), mail) as execution:
+        await execution.cluster.advance(hours=2)
+        view = await execution.view()
+    assert [x.error_type for x in view.attempts if x.error_type] == ["CheckpointMismatch"] * 2
+    assert not (MAILS or view.unread_messages or view.streams)
+
+
+async def test_hooks_get_the_mismatch_and_may_enqueue():
+    async def new_code(run):
+        with suppress(Exception):
+            await run.checkpoint("quote", new_quote)
+        await give_up(run)
+
+    order = deployed(new_code)
+
+    @order.on_failure
+    async def alert(run):
+        await mail.aenqueue(f"{type(run.error).__name__} in attempt {run.context.attempt}")
+
+    async with started(order, mail) as execution:
+        await execution.cluster.advance(hours=2)
+    assert MAILS == ["CheckpointMismatch in attempt 2"]
+
+
+async def directly(run):
+    await run.checkpoint("quote", new_quote)
+
+
+async def in_a_branch(run):
+    await asyncio.gather(run.checkpoint("quote", new_quote), return_exceptions=True)
+
+
+async def in_a_thread(run):
+    await asyncio.to_thread(run.sync.checkpoint, "quote", new_quote)
+
+
+@pytest.mark.parametrize("new_code", [directly, in_a_branch, in_a_thread])
+async def test_a_mismatch_names_the_line_and_the_remedy(new_code):
+    with pytest.raises(TaskFailed, match=r"\.py:\d+: .*Make the code accept") as raised:
+        await result_of(deployed(new_code))
+    file, line = re.match(r"(.+?):(\d+): ", raised.value.execution.attempts[-1].message).groups()
+    assert '"quote", new_quote' in linecache.getline(file, int(line))
+
+
+async def test_a_restart_value_of_another_type_cannot_be_swallowed():
+    async def body(run):
+        with suppress(Exception):
+            if run.restart_value(int, None) is None:
+                run.restart("ten")
+
+    with pytest.raises(TaskFailed, match=r"value of restart .* Make the type accept"):
+        await result_of(body)
