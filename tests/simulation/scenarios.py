@@ -235,7 +235,7 @@ LIMITED_STEPS = Scenario(
 REQUESTS = mixed(10, "serve restart", "send_or_start", pause_s=0.3)
 REPLACED_JOBS = mixed(4, "work", "replacement", pause_s=0.3)
 LATE_CHILDREN = mixed(4, "sleep", "workflow", deadline_ms=1)
-IDLE_PARENTS = mixed(2, "idle", "many", max_bytes=20_000)
+IDLE_PARENTS = mixed(1, "idle", "many", max_bytes=20_000)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(
@@ -383,6 +383,9 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "send-or-start-forgets-ended-jobs": (REQUESTS, {"request_twice"}),
     "successor-begins-at-once": (REQUESTS, {"key_overlap"}),
     "restart-drops-the-replies": (REQUESTS, {"request_reply"}),
+    "end-without-a-table-wakes-nothing": (REPLACED_JOBS, {"blocked_key"}),
+    "overdue-child-starts-again": (LATE_CHILDREN, {"repeated_charge"}),
+    "room-is-kept-for-an-idle-lease": (IDLE_PARENTS, {"deadlock_below_quota"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
     "continuation-lacks-a-checkpoint": (RELATED_RUNS, {"task_continued"}),
     "waiters-get-no-outcome": (RELATED_RUNS, {"task_stuck"}),

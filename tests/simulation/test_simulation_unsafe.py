@@ -15,7 +15,7 @@ from support.sim.unsafe import UNSAFE
 
 RAFT_TESTS = Path(__file__).parents[1] / "raft"
 MAX_SEEDS = 25
-STUCK = {"stuck", "task_stuck"}
+STUCK = {"stuck", "task_stuck", "blocked_key", "deadlock_below_quota"}
 
 BEYOND_RANDOM_SEEDS = {
     "any-log-may-lead": "test_candidate_with_a_shorter_log_gets_no_vote",

@@ -10,7 +10,7 @@ import importlib
 from pathlib import Path
 from typing import Any
 
-from mutants.dispatch import batch_rules, deploy_rules, task_rules, timetable_rules
+from mutants.dispatch import batch_rules, deploy_rules, room_rules, task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import change_rules, flow_rules
 from mutants.state import (
@@ -20,6 +20,7 @@ from mutants.state import (
     idempotency_rules,
     lifecycle_rules,
     outbox_rules,
+    wait_rules,
     workflow_rules,
 )
 
@@ -58,8 +59,14 @@ _OTHERS = (
     "failed-call-fails-every-job",
     "batch-mixes-keys",
     "ended-run-is-still-counted",
+    "end-without-a-table-wakes-nothing",
+    "overdue-child-starts-again",
+    "room-is-kept-for-an-idle-lease",
 )
-_SECOND_DEFENCES = {"batch-mixes-keys": "edited-items-share-a-call"}
+_SECOND_DEFENCES = {
+    "batch-mixes-keys": "edited-items-share-a-call",
+    "room-is-kept-for-an-idle-lease": "room-stall-lasts",
+}
 """Rules that would hide the loss of another, and are removed with it."""
 _ALL: dict[str, Mutant] = {
     mutant.name: mutant
@@ -76,6 +83,8 @@ _ALL: dict[str, Mutant] = {
         *audit_rules.RULES,
         *deploy_rules.RULES,
         *declaration_rules.RULES,
+        *room_rules.RULES,
+        *wait_rules.RULES,
         *workflow_rules.RULES,
     )
 }

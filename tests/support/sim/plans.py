@@ -25,7 +25,7 @@ FEATURES = {
     "scheduled_workflow": 1,
     "durable": 3,
     "real_worker": 3,
-    "mixed": 6,
+    "mixed": 10,
     "debounce": 2,
     "bulk": 2,
     "outbox": 2,
@@ -43,6 +43,8 @@ EARLY_PAUSES = "early_pauses"
 """A feature that a run has only on request."""
 _WORK = 350_000
 """The most that a run's length in ms, multiplied by the cost of its features, may be."""
+_MIXED_ONLY = 0.4
+"""The share of the runs that spend all their time on the mixed workload, unless they have all."""
 _NEEDED_BY_LEAP = {"durable"}
 _BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
 _BROKEN_BY_LEAP |= {"named_limits", "real_worker", "store", "debounce", "bulk", EARLY_PAUSES}
@@ -109,8 +111,11 @@ def draw_features(seed: int) -> set[str]:
     """Return the features of a seed. At least one of them submits work."""
     rng = random.Random(f"{seed}/features")
     share = rng.choice([0.2, 0.35, 0.35, 0.5, 0.5, 0.75, 1.0])
-    common = ("mixed", "members", "archive", "searches")
+    common = ("members", "archive", "searches")
+    is_mixed_only = random.Random(f"{seed}/mixed only").random() < _MIXED_ONLY
     drawn = {name for name in FEATURES if rng.random() < max(share, 0.6 * (name in common))}
+    if is_mixed_only and share < 1:
+        return {"mixed", *drawn.intersection(common)}
     work = ["jobs", "recurring", "workflows", "durable", "real_worker", "mixed"]
     return drawn if drawn.intersection(work) else {*drawn, rng.choice(work)}
 

@@ -19,7 +19,7 @@ MEAN_PAUSE_S = 1.0
 DELAY_S = 20.0
 """Once faults have ended, a job with a key of its own must end within this time."""
 _CUSTOMER_KEY = "tb_" + "c" * 43
-_REVOKED_KEY = "tb_" + "r" * 43
+_REVOKED_KEY = "tb_" + "f" * 43
 _OWN = "customer"
 """The only limit that the customer may use, and that the operator leaves alone."""
 

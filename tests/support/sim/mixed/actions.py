@@ -15,7 +15,17 @@ from msgspec.structs import replace
 from support.sim.checks.mixed import Tracked
 from support.sim.clients.base import MIXED_QUEUES
 from support.sim.clients.real_client import TEMPORARY
-from support.sim.mixed.draws import APP, ENTITIES, KEYS, METERED, OPTIONS, RATE, SEATS, VERSIONS
+from support.sim.mixed.draws import (
+    APP,
+    DAY_MS,
+    ENTITIES,
+    KEYS,
+    METERED,
+    OPTIONS,
+    RATE,
+    SEATS,
+    VERSIONS,
+)
 from support.sim.mixed.programs import OF_ONE_SUBMIT, REQUEST, SIGNAL
 from timeball.client import Workflow, messages
 from timeball.client.errors import NotFound
@@ -82,7 +92,10 @@ class Operator:
         key, rule = self._rng.choice(ENTITIES), messages.Idempotency(until="job_ends")
         job = self._job(*OF_ONE_SUBMIT)
         if job.expires_at:  # send-or-start refuses a job that has already expired
-            job = replace(job, expires_at=self._workload.around.true_ms() + 20_000)
+            job = replace(
+                job,
+                expires_at=self._workload.around.true_ms() + 20_000 + DAY_MS * bool(job.schedule),
+            )
         return replace(job, idempotency_key=key, idempotency=rule)
 
     async def submit_replacement(self) -> None:

@@ -101,7 +101,7 @@ class Mix(NamedTuple):
     max_bytes: int | None = None
     max_pending: int | None = None
     """The quotas of the first queue."""
-    pause_s: float = 0.7
+    pause_s: float = 0.8
     """The mean time between two submits, and between two actions."""
 
     def program(self, rng: random.Random, depth: int) -> Program:
@@ -124,8 +124,6 @@ class Mix(NamedTuple):
             drawn.pop("idempotency", None)
         for name in ("schedule", "expires_at", "expires_after_ms") if "debounce" in drawn else ():
             drawn.pop(name, None)
-        if "expires_after_ms" in drawn or "schedule" in drawn:
-            drawn.pop("expires_at", None)
         return {"queue": MIXED_QUEUES[0], "retry": _PATIENT, **drawn}
 
 
