@@ -146,7 +146,7 @@ class Customer(Client):
             name=former.name, roles=("submit",), sha256=key_digest(_REVOKED_KEY).hex()
         )
         await self.insist("POST", "/v1/apikeys", Any, key)
-        await self.insist("DELETE", f"/v1/apikeys/{former.name}", Any)
+        await self.insist("POST", f"/v1/apikeys/{former.name}/revoke", Any)
         answer = await former.insist("POST", "/v1/jobs", Any, messages.NewJob(queue=LIMITED))
         if getattr(answer, "status", None) != 401:
             self.around.violated(f"revoked_key: its request gets {answer}")
