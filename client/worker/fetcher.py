@@ -410,13 +410,12 @@ class Fetcher:
 
     def _release_if_buffered(self, lease: Lease) -> None:
         if not (self._stopped or lease.slot_taken_s) and lease in self.slots.buffer:
-            self._give_up_prefetch()
+            self.slots.estimator.reset()
+            # A withdrawn claim gives no costs back, so do that only where it keeps the order.
+            if self.slots.concurrency == 1:
+                self._cancel_claims()
+            self.release_buffer()
             self.wake()
-
-    def _give_up_prefetch(self) -> None:
-        self.slots.estimator.reset()
-        self._cancel_claims()
-        self.release_buffer()
 
     def _schedule_check(self, delay_ms: int) -> None:
         self._finished_at_check = self.slots.finished
@@ -445,7 +444,9 @@ class Fetcher:
         if waited_ms < MAX_BUFFER_MS or draining or paused:
             self._schedule_check(_CHECK_MS)
         elif self._prefetch is None:
-            self._give_up_prefetch()
+            slots.estimator.reset()
+            self._cancel_claims()
+            self.release_buffer()
         elif oldest.reserved:
             # An explicit prefetch is kept until a heartbeat reveals an idle worker.
             self._keeper.beat_by(oldest, now_ms)

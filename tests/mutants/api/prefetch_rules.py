@@ -78,7 +78,7 @@ RULES = (
     Mutant(
         "a-worker-hoards",
         "A worker releases a buffer that does not drain.",
-        f"{FETCHER}::Fetcher._give_up_prefetch",
+        f"{FETCHER}::Fetcher._check_buffer",
         "self.release_buffer()",
         "pass",
         ["test_long_jobs_after_short_ones_are_spread_over_all_workers_in_one_round"],

@@ -41,6 +41,7 @@ async def fill(world):
     users = 0
     while (ran := await run(world, *map(job, range(users, users + 50)))) == 50:
         users += ran
+        assert users < 1_000, "the keys are not bounded"
     return users + ran
 
 
