@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.interfaces import Context
+from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.dispatch.proposal_batcher import ProposalBatcher
 from timeball.cluster.state.apply.durable.overdraft import has_waited, waits_for_message
 from timeball.cluster.state.apply.waits import pending_calls
@@ -68,7 +69,8 @@ class _Refusal(NamedTuple):
     def stands(self, execution: Execution, now_ms: int) -> bool:
         """Return whether the write is probably still being repeated."""
         has_gone_on = execution.state in TERMINAL or _stored_bytes(execution) != self.stored_bytes
-        return not has_gone_on and now_ms < self.at_ms + _REFUSAL_MS
+        backs_off = not (self.is_message or execution.state in HELD or pending_calls(execution))
+        return not has_gone_on and (backs_off or now_ms < self.at_ms + _REFUSAL_MS)
 
 
 class _FullQueue:
@@ -83,6 +85,9 @@ class _FullQueue:
         self.vacant: set[_Group] = set()
         """The groups in which one that was let through has ended, and none has followed."""
         self.refused: dict[Execution, _Refusal] = {}
+
+    def has_message_for(self, execution: Execution) -> bool:
+        return execution in self.refused and self.refused[execution].is_message
 
 
 class LastResort:
@@ -178,8 +183,7 @@ class LastResort:
             found += islice(line, _MAX_EXAMINED)
         first: dict[_Group, Execution] = {}
         for one in sorted(found, key=lambda x: (_is_let_through(x), -x.job.priority, self._age(x))):
-            has_message = one in full.refused and full.refused[one].is_message
-            first.setdefault(self._group_of(one, has_message=has_message), one)
+            first.setdefault(self._group_of(one, has_message=full.has_message_for(one)), one)
         return first
 
     def _age(self, execution: Execution) -> tuple[int, int]:
@@ -200,7 +204,9 @@ class LastResort:
     def _check(self, full: _FullQueue, group: _Group, execution: Execution, now_ms: int) -> None:
         """Let the next execution of a group through, if its interval has passed."""
         state, holders = self._state, self._holders_of(group)
-        is_waiting = self._only_wait(group, holders, execution)
+        has_message = full.has_message_for(execution) and execution.job.queue in state.durable.debts
+        # The sender of a refused message may be a holder that repeats it, and so seems to work.
+        is_waiting = has_message or self._only_wait(group, holders, execution)
         factor = 1 if is_waiting else _WORKING_FACTOR
         full.is_stalled |= now_ms >= full.advanced_ms + factor * _MIN_INTERVAL_MS
         if state.level < feature_levels.LAST_RESORT or _is_let_through(execution):
@@ -214,7 +220,9 @@ class LastResort:
             full.check_ms = min(full.check_ms, due_ms)
             return
         root = state.root_of(execution)
-        self._grants.append(_Grant(execution, root, group, self._workflow_of(root)))
+        grant = _Grant(execution, root, group, self._workflow_of(root))
+        if not (has_message and grant in self._grants):  # its inbox has a bound of its own
+            self._grants.append(grant)
         full.since_ms[group] = now_ms
         full.vacant.discard(group)
         full.refused.pop(execution, None)
@@ -229,8 +237,9 @@ class LastResort:
 
     def _only_wait(self, group: _Group, holders: list[Execution], execution: Execution) -> bool:
         """Whether some holder of the queue waits, and none of the group is working."""
-        is_parent = execution.table is not None and bool(execution.table.children)
-        if own := [one for one in holders if one.state not in TERMINAL] + [execution] * is_parent:
+        table, is_related = execution.table, execution.job.id in self._state.durable.waiters
+        is_related |= table is not None and bool(table.children or table.parent)
+        if own := [one for one in holders if one.state not in TERMINAL] + [execution] * is_related:
             return not self._any_works(own)
         others = (one for one in self._state.durable.holders if one.job.queue == group.queue)
         return any(not self._any_works([one]) for one in others)
@@ -243,7 +252,8 @@ class LastResort:
         queue, table = execution.job.queue, execution.table
         full, gate = self.queues.get(queue), self._without_room.gates.get(queue)
         is_blocked = gate is not None and execution in gate.blocked
-        if is_blocked or execution.state in TERMINAL or (full and execution in full.refused):
+        is_refused = full and execution in full.refused and not full.has_message_for(execution)
+        if is_blocked or is_refused or execution.state in TERMINAL:
             return False
         if table is None or not (table.suspended or execution.is_idle):
             return True

@@ -89,11 +89,12 @@ def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | No
 
 
 def refusal_of_all(
-    store: Store, demand: dict[str, Usage], with_margin: bool = False
+    store: Store, demand: dict[str, Usage], with_margin: bool = False, is_let_through: bool = False
 ) -> ChangeStatus | None:
     """Like `refusal`, for work in several queues that is accepted as a whole.
 
-    `with_margin` raises each limit by a sixteenth, for work that lets other work end.
+    `with_margin` raises each limit by a sixteenth, for work that lets other work end. For work that
+    `is_let_through`, the margin of a quota is as large as the quota, and debts do not count.
     """
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
@@ -111,7 +112,10 @@ def refusal_of_all(
         jobs, size = own.jobs + more.jobs, own.size + more.size
         max_jobs = 0 if configured is None else configured.settings.max_pending
         max_bytes = 0 if configured is None else configured.settings.max_bytes
-        if with_margin:
+        if is_let_through:
+            max_jobs, max_bytes = 2 * max_jobs, 2 * max_bytes
+            size -= store.durable.debts.get(queue, 0)
+        elif with_margin:
             max_jobs += (max_jobs + _MARGIN_PART - 1) // _MARGIN_PART
             max_bytes += max_bytes // _MARGIN_PART
         if (more.jobs and 0 < max_jobs < jobs) or (more.size and 0 < max_bytes < size):

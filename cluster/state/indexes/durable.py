@@ -18,7 +18,7 @@ class Need(NamedTuple):
     """The room that an execution needs to go on."""
 
     size: int
-    """0 if it is delivered as usual: only a message for it, or a further child, was refused."""
+    """0 if it is delivered as usual: a message, a further child or follow-ups were refused."""
     is_result: bool = False
     """Its parent or its workflow keeps the bytes."""
     refused: int = 0

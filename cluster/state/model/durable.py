@@ -145,7 +145,7 @@ class ExecutionTable:
         self.expiry_from_ms = 0
         """The time from which `expires_after_ms` counts; 0 for the nominal time."""
         self.is_let_through = False
-        """The last resort has allowed it one further child, or its result as a step."""
+        """The last resort has allowed it one further child or unread message, or its completion."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""

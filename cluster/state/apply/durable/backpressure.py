@@ -117,7 +117,7 @@ def refuse(store: Store, execution: Execution, size: int, name: str) -> ChangeSt
 
 
 def note_refusal(store: Store, execution: Execution, size: int, is_message: bool = False) -> None:
-    """List a refused child or message for the last resort. It holds no execution back."""
+    """List a refusal for the last resort only. It holds no execution back."""
     if store.level >= feature_levels.LAST_RESORT:  # a shortage prevents an early claim
         store.durable.shortages.append(Shortage(execution, Need(0, refused=size), "", is_message))
 

@@ -366,7 +366,10 @@ def _keep(store: Store, execution: Execution, table: ExecutionTable, message: Me
     size += RECORD_BYTES + (TABLE_BYTES if table is _NO_TABLE else 0)
     refusal = budget.refusal(store, execution.job.queue, 0, size)
     if refusal is not None:
-        return Written(WriteStatus.NO_ROOM, refusal=refusal)
+        if not (table.is_let_through and backpressure.take_room(store, execution, size)):
+            backpressure.note_refusal(store, execution, size, is_message=True)
+            return Written(WriteStatus.NO_ROOM, refusal=refusal)
+        table.is_let_through = False
     tables.table_of(store, execution).add_message(message)
     store.recharge(execution)
     return Written(WriteStatus.STORED)

@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.cluster.state.apply import budget, jobs, leases
+from timeball.cluster.state.apply.durable.backpressure import note_refusal
 from timeball.cluster.state.apply.workflows.graphs import take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
 from timeball.cluster.state.schema import feature_levels, workflows
@@ -51,7 +53,7 @@ def succeed_with_follow_ups(
     refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
     if refusal is None and of_result is not ItemResult.ACCEPTED:
         refusal = WorkflowResult(ChangeStatus.NO_MEMORY)
-    refusal = refusal or _refusal_of_size(store, operation, graph)
+    refusal = refusal or _refusal_of_size(store, execution, operation, graph)
     if refusal is not None:
         return refusal
     if graph is not None and step is not None:  # before the step ends, so that its children wait
@@ -115,10 +117,9 @@ def _refusal_of_growth(subgraph: Subgraph, graph: Graph) -> WorkflowResult | Non
 
 
 def _refusal_of_size(
-    store: Store, operation: SucceedWithFollowUps, graph: Graph | None
+    store: Store, execution: Execution, operation: SucceedWithFollowUps, graph: Graph | None
 ) -> WorkflowResult | None:
     """Follow-ups may use the margin. One that only takes its job's place needs no room."""
-    success = operation.success
     demand: dict[str, Usage] = {}
     for new in operation.jobs:
         add_usage(demand, new.queue, 1, new_job_bytes(new))
@@ -126,16 +127,20 @@ def _refusal_of_size(
         for queue, usage in graph.usage.items():
             add_usage(demand, queue, usage.jobs, usage.size)
     elif len(operation.jobs) == 1:
-        job = store.jobs.get(success.job)
-        assert job is not None
+        job = execution.job
         own = demand.get(job.queue) if job.recurrence is None else None
         if own is not None and budget.may_grow(store, job.queue, own.size - job.size):
             return None
         is_no_larger = own is not None and own.size - EXECUTION_BYTES <= job.size
         if is_no_larger and store.level >= feature_levels.DRAINING_BUDGET:
             return None
-    status = budget.refusal_of_all(store, demand, store.level >= feature_levels.DRAINING_BUDGET)
-    return None if status is None else WorkflowResult(status)
+    with_margin = store.level >= feature_levels.DRAINING_BUDGET
+    is_let_through = execution.table is not None and execution.table.is_let_through
+    status = budget.refusal_of_all(store, demand, with_margin, is_let_through)
+    if status is None:
+        return None
+    note_refusal(store, execution, sum([one.size for one in demand.values()]))
+    return WorkflowResult(status)
 
 
 def _refusal_of_cluster(

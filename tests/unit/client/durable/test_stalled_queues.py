@@ -183,3 +183,34 @@ async def test_a_parent_whose_children_all_wait_gets_one_more_at_a_time(cluster)
         before = cluster._node.group.state.counters.created
         await cluster.advance(seconds=12)
     assert 1 <= cluster._node.group.state.counters.created - before <= 2
+
+
+async def test_a_child_can_leave_a_message_for_its_parent_that_fills_the_queue(cluster):
+    @once
+    async def parent() -> None:
+        run = current_execution()
+        await store(110_000)
+        await run.call("child", peer.step(1, [run.execution_id]))
+        await run.receive("go")
+
+    job = await parent.submit(cluster.client())
+    async with Worker(cluster.client(), tasks=[parent, peer]):
+        assert await results([job], 30) == [None]
+
+
+@pytest.mark.parametrize(("count", "succeeded"), [(3, 5), (300, 0)])
+async def test_follow_ups_of_an_awaited_job_may_fill_the_quota_twice(cluster, count, succeeded):
+    @once
+    async def split(count: int) -> None:
+        for _ in range(count):
+            current_execution().follow_up(split.step(0))
+
+    @once
+    async def parent() -> None:
+        await store(300_000)
+        await current_execution().call("child", split.step(count))
+
+    await parent.submit(cluster.client())
+    async with Worker(cluster.client(), tasks=[parent, split]):
+        await cluster.advance(seconds=20)
+    assert cluster._node.group.state.counters.succeeded == succeeded
