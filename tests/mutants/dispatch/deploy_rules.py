@@ -115,8 +115,7 @@ RULES = (
         "cluster/dispatch/claims/needs.py::task_names",
         'LEFTOVER if draining else ""',
         'LEFTOVER, ""',
-        ["test_draining_version_leaves_jobs_to_a_successor_that_has_scaled_to_zero"],
-        hangs=True,
+        ["test_draining_version_does_not_offer_its_plain_task_names"],
     ),
     Mutant(
         "state-leases-new-work-to-a-draining-version",
@@ -165,6 +164,14 @@ RULES = (
         "if app in self.shared_tasks.get(task, ()):",
         "if False:",
         ["test_two_apps_with_one_task_name_run_only_their_own_jobs"],
+    ),
+    Mutant(
+        "new-app-claims-while-jobs-are-refiled",
+        "No claim gets a shared task until all of its due jobs require their app.",
+        "cluster/dispatch/rosters.py::Rosters._refresh",
+        "self._misfiled.add(queue)",
+        "pass",
+        ["test_new_app_gets_none_of_a_backlog_that_a_new_leader_has_loaded"],
     ),
     Mutant(
         "restart-value-keeps-the-pin",

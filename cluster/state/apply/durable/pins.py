@@ -50,6 +50,8 @@ def is_new_work(execution: Execution | None, tasks: tuple[str, ...] | None) -> b
     if execution is None or tasks is None or execution.version:
         return False
     task = execution.job.options.task
+    if task.endswith(")"):  # the leader may mistake it for a suffix, and would retry for ever
+        return False
     return bool(task) and task + LEFTOVER not in tasks
 
 
