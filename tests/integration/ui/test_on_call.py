@@ -303,7 +303,7 @@ async def test_a_version_is_drained_and_its_stuck_runs_are_moved(admin, client):
     await admin.go("workers")
     await admin.shows("1 stuck")
     await admin.click("Drain version shop@1")
-    await admin.shows("Version shop@1 gets only its pinned runs.")
+    await admin.shows("Version shop@1 gets only the jobs that need it.")
     await admin.click("Move runs version shop@1")
     await admin.page.get_by_label("To version").fill("shop@2")
     await admin.click("Move")
