@@ -134,14 +134,21 @@ groups:
           description: "Recurring and delayed jobs do not come due. Check that the clocks are right, then run timeball cluster repair-time."
   - name: timeball-queues
     rules:
+      # The labels cause, severity and remedy come from the leader; docs/reference/stuck-jobs.md lists them.
+      - alert: TimeballQueueStuck
+        expr: max by (job, queue, cause) (timeball_stuck_age_seconds) * on (job, cause) group_left (severity, remedy) max by (job, cause, severity, remedy) (timeball_stuck_cause_info) > 60
+        for: 4m
+        annotations:
+          summary: "Jobs in queue {{ $labels.queue }} are stuck: {{ $labels.cause }}."
+          description: "{{ $labels.remedy }}. timeball queue show has the details."
       - alert: TimeballBacklogOld
-        expr: max by (job, queue) (timeball_oldest_due_age_seconds) > 300 unless on (job, queue) (timeball_paused_queue{queue!="(other)"} > 0)
+        expr: max by (job, queue) (timeball_backlog_age_seconds) > 300
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A job in queue {{ $labels.queue }} has been due for more than 5 minutes."
-          description: "Workers are missing or too slow, or a limit holds jobs back. timeball queue show gives the counts."
+          description: "Workers are too few or too slow, or a limit holds jobs back. timeball queue show gives the counts."
       - alert: TimeballDeadLetters
         expr: max by (job, queue) (timeball_dead_executions) > 0
         for: 1m

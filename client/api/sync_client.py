@@ -275,6 +275,7 @@ class SyncClient:
     write_checkpoints = blocking(Client.write_checkpoints)
     suspend = blocking(Client.suspend)
 
+    wait_reason = blocking(Client.wait_reason)
     pause_execution = blocking(Client.pause_execution)
     resume_execution = blocking(Client.resume_execution)
     send_message = blocking(Client.send_message)

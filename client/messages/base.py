@@ -36,6 +36,7 @@ MAX_INDEX = 2**53 - 1
 QUEUE_NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z"
 NAME_RULE = "a name of 1 to 64 letters, digits, '_', '.' or '-' that starts with a letter or digit"
 """`QUEUE_NAME` in words."""
+Severity = Literal["critical", "warning", "info"]
 QueueName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 NamedQueue = Annotated[str, Meta(max_length=64, extra_json_schema={"pattern": QUEUE_NAME})]
 """A `QueueName` whose pattern a node checks once per distinct name, not once per job."""

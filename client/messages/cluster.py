@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import QUEUE_NAME, Answer, Request
+from timeball.client.messages.base import QUEUE_NAME, Answer, Request, Severity
 from timeball.client.messages.executions import HistoryState
 
 NodeRole = Literal["leader", "follower", "candidate"]
@@ -18,7 +18,6 @@ Standing = Literal["blank", "joining", "voter"]
 NodeName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 NodeAddress = Annotated[str, Meta(max_length=300)]
 """`host:port`, as other nodes reach it."""
-Severity = Literal["critical", "warning", "info"]
 
 
 class NewMember(Request, frozen=True, kw_only=True, omit_defaults=True):
@@ -260,6 +259,8 @@ class Finding(Answer, frozen=True):
     """`cluster`, `queues`, `limits`, `schedules`, `dead`, `executions`, `workers`, or others."""
     id: str | None = None
     """The name of the queue or limit, the job id of the schedule, or the id of the execution."""
+    cause: str = ""
+    """For jobs that wait: that of their `WaitReason`."""
 
 
 class FindingList(Answer, frozen=True):

@@ -15,6 +15,7 @@ from timeball.client.messages.base import (
     Duration,
     QueueName,
     Request,
+    Severity,
 )
 from timeball.client.messages.durations import PlainDurations
 
@@ -128,10 +129,30 @@ class QueueStateRequest(Request, frozen=True):
 
 
 class WaitReason(Answer, frozen=True):
-    """Why a queue's due executions are not running. If `stuck`, waiting longer will not help."""
+    """Why executions are not running. If `stuck`, an operator has to act."""
 
     text: str
     stuck: bool
+    cause: str = ""
+    """A name such as `unknown_task` or `limit_paused`. Later releases may add others."""
+    remedy: str = ""
+    severity: Severity = "warning"
+    """`info` for a wait that an operator has asked for, until it is stuck."""
+    jobs: int = 0
+    """How many executions wait for this cause, at least."""
+    waited_ms: int = 0
+    """For how long the first of them has."""
+
+    @property
+    def advice(self) -> str:
+        """The `text` and the `remedy`, as sentences."""
+        return " ".join(f"{part}." for part in (self.text, self.remedy) if part)
+
+
+class ExecutionWait(Answer, frozen=True):
+    """Why one execution does not go on; null if nothing holds it up, or there is no leader."""
+
+    wait_reason: WaitReason | None
 
 
 class QueueDetails(Answer, frozen=True, kw_only=True):
@@ -182,6 +203,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """The versions of its workers that get only their pinned runs."""
     usable_slots: int | None = None
     """See `QueueSlots`."""
+    wait_reasons: tuple[WaitReason, ...] = ()
+    """Up to ten, the most serious first. It also has those of jobs that are not due."""
 
 
 class JobsLeft(Answer, frozen=True):

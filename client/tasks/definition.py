@@ -16,7 +16,7 @@ from timeball.client.definitions.celery_names import TASK_ATTRIBUTES, explain_at
 from timeball.client.definitions.headers import APP_HEADER, checked_headers
 from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, mark_sensitive
 from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.handlers.run_hooks import HookMethods, run_async, run_plain
@@ -28,7 +28,7 @@ from timeball.client.hooks.enqueue import (
     send_prepared,
 )
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import DeclaredJob, ExecutionView, NewJob, NewStep, Recurring
+from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
@@ -60,7 +60,7 @@ from timeball.client.tasks.results import (
     SyncTaskJob,
     TaskJob,
     bind,
-    result_of,
+    wait_for_result,
     warn_if_blocking,
 )
 from timeball.client.tasks.schedules import ScheduleMethods
@@ -347,21 +347,16 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 return annotation.
             NotFound: The execution does not exist, is no longer retained, or is another task's.
         """
-
-        def own_result(execution: ExecutionView) -> Any:
-            if execution.task not in ("", self.name, *self.aliases):
-                raise NotFound(f"task {self.name!r} has no job {execution_id!r}")
-            return result_of(self.name, self._result_type, execution)
-
-        warn_if_blocking(self.name, self.queue, wait_limit(wait_ms))
-        poll = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
-        return then(client, poll, own_result)
+        wait_ms, names = wait_limit(wait_ms), ("", self.name, *self.aliases)
+        warn_if_blocking(self.name, self.queue, wait_ms)
+        return wait_for_result(
+            client, self.name, self._result_type, execution_id, wait_ms, names=names
+        )
 
     def _result(self, client: Client | SyncClient, execution_id: str, *, wait_ms: Duration) -> Any:
         """Like `result`, for a handle, whose job is known to be this task's."""
         warn_if_blocking(self.name, self.queue, wait_ms)
-        poll = partial(client.wait, execution_id, wait_ms=wait_ms)
-        return then(client, poll, partial(result_of, self.name, self._result_type))
+        return wait_for_result(client, self.name, self._result_type, execution_id, wait_ms)
 
     @overload
     def step(

@@ -8,8 +8,9 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.api.wait_reasons import known_reason, with_reason
 from timeball.client.definitions.times import duration_ms
-from timeball.client.messages import TYPES_KEY, MessageSent, RequestView
+from timeball.client.messages import TYPES_KEY, MessageSent, RequestView, WaitReason
 from timeball.client.outbox.destination import wait_limit
 from timeball.client.runtime.running import calling_execution
 from timeball.client.values.value_types import ValueType, decode_message
@@ -63,18 +64,22 @@ class ReplyTimeout(TimeoutError):
         message_id: Pass this to `ask` to wait again for the same reply.
     """
 
-    def __init__(self, execution_id: str, message_id: str) -> None:
+    def __init__(
+        self, execution_id: str, message_id: str, *, reason: WaitReason | None = None
+    ) -> None:
         super().__init__()
+        self._reason = reason
         self.execution_id = execution_id
         self.message_id = message_id
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self.execution_id, self.message_id)
+        return type(self), (self.execution_id, self.message_id), {"_reason": self._reason}
 
     def __str__(self) -> str:
-        return (
+        return with_reason(
             f"execution {self.execution_id} has not replied in time, but may still carry out the "
-            f"request; to get that reply, ask again with message_id={self.message_id!r}"
+            f"request; to get that reply, ask again with message_id={self.message_id!r}",
+            self._reason,
         )
 
 
@@ -110,7 +115,11 @@ async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: 
         is_risky = context.durable is not None or context.queue == request.queue
         if is_risky and request.status == "pending":
             context.warn(_KEEPS_SLOT)
-    return reply_of(await call("wait_for_reply", message_id=sent.message_id, wait_ms=wait_ms), kind)
+    request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=wait_ms)
+    if wait_ms and request.status == "pending":
+        reason = await known_reason(call("wait_reason"))
+        raise ReplyTimeout(request.execution_id, request.message_id, reason=reason)
+    return reply_of(request, kind)
 
 
 class SyncAsking:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -24,6 +24,7 @@ from timeball.client.api import facts
 from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
+from timeball.client.api.wait_reasons import known_reason, with_reason
 from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import NotFound, from_problem
@@ -101,20 +102,42 @@ def _last_failure(execution: ExecutionView) -> AttemptView | None:
     return next((each for each in reversed(execution.attempts) if each.error_type), None)
 
 
-def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
-    """Return an execution's decoded result. Raises `TaskFailed`, or TimeoutError if unfinished."""
-    if execution.state not in ENDED:
-        state = execution.shown_state
-        last = _last_failure(execution)
-        cause = f"; its last error was {last.error_type}: {last.message}" if last else ""
-        raise TimeoutError(
-            f"task {task!r} ({execution.execution_id}) has not finished: its state is "
-            f"{state!r} in queue {execution.queue!r}, with "
-            f"{execution.attempts_used} of {execution.max_attempts} attempts used{cause}"
-        )
-    if execution.state != "succeeded":
-        raise TaskFailed(task, execution)
-    return decode(execution.result, execution.result_types)
+def wait_for_result(
+    client: Client | SyncClient,
+    task: str,
+    decode: Decode,
+    execution_id: str,
+    wait_ms: Duration,
+    *,
+    names: Collection[str] | None = None,
+) -> Any:
+    """Return a decoded result, or with a `Client` a coroutine. Raises `TaskFailed` or TimeoutError.
+
+    With `names`, the job of any other task raises `NotFound`.
+    """
+
+    async def read() -> Any:
+        execution: ExecutionView = await invoke(client, "wait", execution_id, wait_ms=wait_ms)
+        if names is not None and execution.task not in names:
+            raise NotFound(f"task {task!r} has no job {execution_id!r}")
+        if execution.state not in ENDED:
+            reason = await known_reason(invoke(client, "wait_reason", execution.execution_id))
+            raise TimeoutError(with_reason(_describe_unfinished(task, execution), reason))
+        if execution.state != "succeeded":
+            raise TaskFailed(task, execution)
+        return decode(execution.result, execution.result_types)
+
+    return read() if isinstance(client, Client) else run_sync(read())
+
+
+def _describe_unfinished(task: str, execution: ExecutionView) -> str:
+    last = _last_failure(execution)
+    error = f"; its last error was {last.error_type}: {last.message}" if last else ""
+    return (
+        f"task {task!r} ({execution.execution_id}) has not finished: its state is "
+        f"{execution.shown_state!r} in queue {execution.queue!r}, with "
+        f"{execution.attempts_used} of {execution.max_attempts} attempts used{error}"
+    )
 
 
 def warn_if_blocking(task: str, queue: str, wait_ms: Duration) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
+from timeball.client.api.wait_reasons import known_reason, with_reason
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.hooks.enqueue import needs_preparing, send_prepared
@@ -20,6 +21,7 @@ from timeball.client.messages import (
     MessageSent,
     NewStep,
     StepView,
+    WaitReason,
     WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
@@ -361,7 +363,9 @@ class Workflow(Generic[T_co]):
         summary = await invoke(client, "wait_for_workflow", workflow_id, wait_ms=wait_ms)
         if summary.state == "running":
             counts = ", ".join(f"{n} {state}" for state, n in summary.step_counts.items())
-            raise TimeoutError(f"{_describe(summary)} has not ended; its steps: {counts}")
+            text = f"{_describe(summary)} has not ended; its steps: {counts}"
+            reason = await known_reason(_wait_reason(client, workflow_id)) if wait_ms else None
+            raise TimeoutError(with_reason(text, reason))
         if summary.state != "succeeded":
             raise await _failure(client, summary)
         only = None if self._is_group else self._results[0][0]
@@ -377,6 +381,14 @@ class Workflow(Generic[T_co]):
                 result = await invoke(client, "load", value=result)
             values.append(decode(result, steps[name].result_types))
         return values if self._is_group else values[0]
+
+
+async def _wait_reason(client: Client | SyncClient, workflow_id: str) -> WaitReason | None:
+    """Return what holds up a step. It asks about one unfinished step of each of five tasks."""
+    steps = (await invoke(client, "workflow", workflow_id)).steps.values()
+    by_task = {x.task: x.execution_id for x in steps if x.execution_id and not x.finished_at}
+    found = [await invoke(client, "wait_reason", one) for one in list(by_task.values())[:5]]
+    return max(filter(None, found), key=lambda one: one.stuck, default=None)
 
 
 async def _failure(client: Client | SyncClient, summary: WorkflowSummary) -> WorkflowFailed:

@@ -6,21 +6,20 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
-from msgspec.structs import replace
-
-from timeball.client.messages import NotificationExample, QueueDetails
+from timeball.client.messages import NotificationExample
 from timeball.cluster.background.notifications import has_sensitive
-from timeball.cluster.dispatch.claims.needs import UNLIKE_TAG
+from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.health.schedule_health import UNHEALTHY
+from timeball.cluster.health.wait_causes import STUCK_CAUSES
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.node import Services
-from timeball.cluster.services.queues import memory_warning, queue_details, wait_reason
+from timeball.cluster.services.queues import memory_warning
+from timeball.cluster.services.wait_reasons import extent_and_remedy
 from timeball.cluster.state.apply.notification_counts import schedule_name, watches
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.schema import notifications
-from timeball.cluster.state.schema.durable import VERSION_TAG
 from timeball.cluster.state.schema.notifications import NotificationRule, matches
 
 Found = dict[str, NotificationExample]
@@ -34,8 +33,6 @@ NEAR_PCT = 75
 """Of `max_pending` or a quota. One queue alone is refused from 90 % of `max_pending`."""
 DISK_MARGIN = 3
 """A multiple of `min_free_mib`. At 2, the archive begins to delete history to free space."""
-STALLED_MS = 60_000
-"""Workers that have started a job within this time are only busy, whatever a rule's `for_ms` is."""
 _HYSTERESIS_PCT = 5
 _CHECKS_PER_YIELD = 500
 
@@ -48,8 +45,6 @@ class ConditionObserver:
         self._services = services
         self._started_ms = started_ms
         self._unhealthy_since: dict[int, int] = {}
-        self._last_start_ms: dict[str, dict[tuple[str, ...], int]] = {}
-        """When a job was last seen to start, by queue and required tags."""
         self.checks = 0
         """The work of the latest `observe`."""
 
@@ -60,7 +55,6 @@ class ConditionObserver:
         for rule in rules:
             by_kind[rule.definition.condition.kind].append(rule)
         found: dict[str, Found] = {}
-        await self._note_starts(by_kind[notifications.QUEUE_STUCK])
         if self._services.now_ms() - self._started_ms >= WORKERS_KNOWN_MS:
             found |= await self._schedules(by_kind[notifications.SCHEDULE_OVERDUE])
             found |= await self._queues(by_kind[notifications.QUEUE_STUCK])
@@ -117,76 +111,19 @@ class ConditionObserver:
                 )  # fmt: skip
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
+        if not rules or (diagnosis := self._services.diagnosis()) is None:
+            return {}
         found: dict[str, Found] = {rule.definition.name: {} for rule in rules}
-        services, after, own = self._services, "", self._waiting_notifications()
-        while rules and (names := services.state.queue_names.after(after, 100)):
-            after = names[-1]
-            for name in names:
-                oldest_ms = services.dispatcher.oldest_due_ms(name)
-                waited_ms = 0 if oldest_ms is None else services.now_ms() - oldest_ms
-                for definition in [rule.definition for rule in rules if oldest_ms is not None]:
-                    condition = definition.condition
-                    is_watched = matches(condition.queues, (name,)) and definition.sees((name,))
-                    if not is_watched or waited_ms < condition.for_ms:
-                        continue
-                    if cause := self._why_stuck(name, own[name], condition.for_ms):
-                        text = f"{cause}, the oldest for {format_duration(waited_ms)}"
-                        example = NotificationExample(name=name, queue=name, message=text)
-                        found[definition.name][name] = example
-                await self._count(1 if oldest_ms is None else 20 * len(rules))
+        own = self._waiting_notifications()
+        for name in [*self._services.state.queue_names, *diagnosis.queues_without_jobs()]:
+            before = diagnosis.examined
+            delays = diagnosis.of_queue(name, own.get(name))
+            for rule in rules if delays else ():
+                if text := _why_stuck(rule, name, delays):
+                    example = NotificationExample(name=name, queue=name, message=text)
+                    found[rule.definition.name][name] = example
+            await self._count(1 + 5 * (diagnosis.examined - before) + len(delays) * len(rules))
         return found
-
-    def _why_stuck(self, name: str, own: Counter[str], for_ms: int) -> str:
-        """Judge a queue without its `own` notifications; "" if it is not stuck."""
-        services, queue = self._services, queue_details(self._services, name)
-        unserved = dict(Counter(queue.waiting_for_worker or {}) - own)
-        ready = max((queue.ready or 0) - own.total(), 0)
-        queue = replace(queue, ready=ready, waiting_for_worker=unserved)
-        reason = wait_reason(queue, services.now_ms())
-        if reason is None:
-            return ""
-        # A worker that is not claiming may be between two claims.
-        has_worker = services.dispatcher.workers().has_worker(name)
-        if reason.stuck and (unserved or queue.declined or not has_worker):
-            return f"{reason.text}. {ready:,} due"
-        cause = self._why_stalled(queue, reason.text, max(for_ms, STALLED_MS))
-        return cause and f"{cause}. {ready:,} due"
-
-    def _why_stalled(self, queue: QueueDetails, reason: str, for_ms: int) -> str:
-        """Explain that a queue has workers, but that they do not start its jobs; "" if they do."""
-        since_ms, limits = self._services.now_ms() - for_ms, queue.held_back_by or []
-        if set(limits) - {"max_concurrency"} or (queue.oldest_due_ms or 0) > since_ms:
-            return ""
-        if queue.waiting_for_limits >= (queue.ready or 0):
-            return ""
-        starts = self._last_start_ms.get(queue.name, {})
-        started = {
-            _chosen(requires) for requires, start_ms in starts.items() if start_ms > since_ms
-        }
-        stalled = f"has started for {format_duration(for_ms)}"
-        if not started and queue.leased and (limits or not queue.waiting_claims):
-            return f"{reason}, and no job {stalled}"
-        for tags, due_ms in self._services.dispatcher.oldest_due_by_tags(queue.name).items():
-            if due_ms <= since_ms and (requires := _chosen(tags)) and requires not in started:
-                return f"No job that requires the worker tags {', '.join(requires)} {stalled}"
-        return ""
-
-    async def _note_starts(self, rules: Sequence[NotificationRule]) -> None:
-        """Remember the leases, because a working queue may have no new one at a given moment."""
-        kept_ms = max([STALLED_MS, *(rule.definition.condition.for_ms for rule in rules)])
-        since_ms = self._services.now_ms() - kept_ms
-        starts = {
-            name: recent
-            for name, of_queue in self._last_start_ms.items()
-            if (recent := {tags: ms for tags, ms in of_queue.items() if ms > since_ms})
-        }
-        leased = self._services.state.leased.values() if rules else ()
-        for execution in leased:
-            of_queue = starts.setdefault(execution.job.queue, {})
-            requires = execution.job.options.requires
-            of_queue[requires] = max(of_queue.get(requires, 0), execution.latest.claimed_ms)
-        await self._count(len(leased) // 10)
-        self._last_start_ms = starts
 
     def _waiting_notifications(self) -> defaultdict[str, Counter[str]]:
         """Count the due notifications by queue and task."""
@@ -242,6 +179,20 @@ class ConditionObserver:
             yield name, 0, f"node {problem.node}: {problem.text}"
 
 
+def _why_stuck(rule: NotificationRule, queue: str, delays: list[Delay]) -> str:
+    """Describe the most serious delay that a rule reports; "" if there is none."""
+    definition = rule.definition
+    if not (matches(definition.condition.queues, (queue,)) and definition.sees((queue,))):
+        return ""
+    for delay in delays:
+        is_fault = delay.cause in STUCK_CAUSES and not delay.cause.is_intended
+        # A new leader times some faults from the start of its term, which must not clear them.
+        is_long = delay.waited_ms >= definition.condition.for_ms or _is_reported(rule, queue)
+        if is_long and (is_fault or delay.is_stuck):
+            return f"{delay.describe(lambda _: not definition.scope)}. {extent_and_remedy(delay)}"
+    return ""
+
+
 def _usage(name: str, used: int, limit: int) -> tuple[str, int, str]:
     """Return a limit's name, the percentage by which it exceeds the threshold, and a text."""
     used_pct = used * 100 // max(limit, 1)
@@ -255,8 +206,3 @@ def _is_reported(rule: NotificationRule, name: str) -> bool:
 def _has_unnamed_subjects(rule: NotificationRule) -> bool:
     """Only the first subjects are stored, so any other may have been reported too."""
     return rule.incident is not None and rule.incident.total > len(rule.incident.subjects)
-
-
-def _chosen(tags: tuple[str, ...]) -> tuple[str, ...]:
-    """Leave out the tags of pinned and declined executions, whose waits have their own reasons."""
-    return tuple(tag for tag in tags if not tag.startswith((VERSION_TAG, UNLIKE_TAG)))

@@ -39,6 +39,7 @@ class _Cause(NamedTuple):
     queue: str
     needs: Needs
     app: str
+    task: str
     codes: frozenset[str]
     message: str
 
@@ -86,7 +87,9 @@ class Declines:
         needs = needs_of(execution, "" if is_freed(execution, level, True) else execution.version)
         queue, known = execution.job.queue, self.waits.get(execution)
         codes = frozenset({code} if known is None else {code, *known.cause.codes})
-        cause = _Cause(queue, needs, execution.job.options.app, codes, message)
+        cause = _Cause(
+            queue, needs, execution.job.options.app, execution.job.options.task, codes, message
+        )
         if not self.knows(queue, code) and len(self._codes.get(queue, ())) >= MAX_CODES:
             return False
         if known is not None:
@@ -134,6 +137,11 @@ class Declines:
             if not self._has_other_worker(cause):
                 counts[cause.message] += count
         return counts
+
+    def message_of(self, queue: str, task: str) -> str:
+        """Return what does not fit in the first declined execution of a task."""
+        causes = islice(self._causes.get(queue, ()), _CAUSES_CHECKED)
+        return next((x.message for x in causes if x.task == task), task)
 
     def _has_other_worker(self, cause: _Cause) -> bool:
         tags = tuple(sorted([*cause.needs[0], *(UNLIKE_TAG + code for code in cause.codes)]))

@@ -337,11 +337,6 @@ class Dispatcher:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""
         return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)
 
-    def oldest_due_by_tags(self, queue: str) -> dict[tuple[str, ...], int]:
-        """Like `oldest_due_ms`, for each set of worker tags that due executions require."""
-        sets = None if self._scheduler is None else self._scheduler.ready.sets_of(queue)
-        return {} if sets is None else sets.oldest_due_by_tags()
-
     def waiting_claims(self, queue: str | None = None) -> int:
         """Return the number of waiting claims, for one queue or for all."""
         if self._scheduler is None:

@@ -65,10 +65,20 @@ class Rosters:
         roster = self._filed_by.get(queue, self._plain)
         return [one for one in self._claiming(queue) if roster.takes(one.profile, needs)]
 
+    def by_profile(self, queue: str) -> dict[Profile, list[Presence]]:
+        """Return the current workers, without the quiet ones."""
+        found: dict[Profile, list[Presence]] = {}
+        for one in self._claiming(queue):
+            found.setdefault(one.profile, []).append(one)
+        return found
+
+    def in_effect(self, queue: str) -> Roster:
+        """Return the roster by which a queue's due executions are filed."""
+        return self._filed_by.get(queue, self._plain)
+
     def mismatch(self, queue: str, needs: Needs) -> Mismatch | None:
         """Return why no worker is `able`, or None."""
-        profiles = {one.profile for one in self._claiming(queue)}
-        return self._filed_by.get(queue, self._plain).mismatch(needs, profiles)
+        return self.in_effect(queue).mismatch(needs, self.by_profile(queue))
 
     def _claiming(self, queue: str) -> list[Presence]:
         return [

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from timeball.client.messages import HealthStatus, clip, first_line
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
@@ -130,18 +131,12 @@ class ScheduleJudge:
         return f"No worker takes the jobs of queue {job.queue}"
 
     def _why_waiting(self, run: Execution) -> str:
-        job, dispatcher = run.job, self._dispatcher
-        if dispatcher is None:
+        """It names no limit, because the reader's API key may not have that."""
+        if self._dispatcher is None or self._dispatcher.scheduler is None:
             return ""
-        if dispatcher.waiting_for_room(job.queue):
-            return f": queue {job.queue} has filled its quota or its share of the memory budget"
-        if limits := dispatcher.held_back_by(job.queue):
-            return f": queue {job.queue} is at its limit {limits[0]}"
-        if dispatcher.limit_waits(run):  # not named: the reader's API key may not have the limit
-            return ": it waits for a named limit"
-        if job.options.requires and dispatcher.waiting_claims(job.queue):
-            return f": no idle worker has the tags {', '.join(job.options.requires)}"
-        return f": the workers of queue {job.queue} are busy"
+        diagnosis = Diagnosis(self._state, self._dispatcher, self._now_ms, finds_stalls=False)
+        delay = diagnosis.of_execution(run)
+        return "" if delay is None else f" in queue {run.job.queue}. {delay.describe()}"
 
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""

@@ -25,6 +25,7 @@ from timeball.cluster.monitoring.families import BatchHistogram, Families, count
 from timeball.cluster.monitoring.limit_metrics import limit_families
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
+from timeball.cluster.monitoring.wait_metrics import wait_families
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.services.node import Services
@@ -156,6 +157,9 @@ class Metrics:
             parts.append(generate_latest(queues))
             limits = partial(limit_families, state, dispatcher, services.wall_clock_ms())
             parts.append(generate_latest(Families(limits)))
+        with guard(METRICS):
+            waits = await wait_families(services)
+            parts.append(generate_latest(Families(lambda: waits)))
         with guard(HEALTH, self._schedules.clear):
             await self._schedules.read(state, dispatcher, services.wall_clock_ms())
             parts.append(generate_latest(self._schedules))

@@ -17,6 +17,7 @@ from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.derived.failures import HEALTH, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.health.schedule_health import Health, ScheduleJudge
 from timeball.cluster.http.messages import Request, Response
@@ -144,6 +145,12 @@ class Services:
     def now_ms(self) -> int:
         """Return the current time, but never less than log time, even if the clock steps back."""
         return max(self.wall_clock_ms(), self.state.log_time_ms)
+
+    def diagnosis(self) -> Diagnosis | None:
+        """Begin to find out why jobs wait. Returns None unless this node leads."""
+        if not self.serving() or self.dispatcher.scheduler is None:
+            return None
+        return Diagnosis(self.state, self.dispatcher, self.now_ms())
 
     def schedule_health(self, job: Job) -> Health:
         """Judge a recurring job by what this node knows now."""

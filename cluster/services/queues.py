@@ -1,16 +1,17 @@
-"""A queue's settings and counts, and why work waits: for workers, for a limit or for memory."""
+"""A queue's settings and counts, and the warning about the memory budget."""
 
 from __future__ import annotations
 
 from itertools import islice
 from typing import cast
 
-import msgspec
-
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import QueueDetails, WaitReason
+from timeball.client.messages import QueueDetails
+from timeball.cluster.health.diagnosis import Diagnosis
 from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.services.wait_reasons import reason_view
 from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
@@ -18,9 +19,7 @@ from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings, RateLimit
 
 _TASKS_SHOWN = 100
-
-_NOTICEABLE_MS = 1_000
-"""After a shorter wait, an execution may just be on its way to a worker."""
+_REASONS_SHOWN = 10
 
 
 def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
@@ -31,22 +30,30 @@ def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
     return configured.settings, configured.version
 
 
-def queue_details(services: Services, name: str) -> QueueDetails:
-    """Render a queue with its current settings."""
-    return queue_view(services, name, *settings_of(services, name))
+def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
+    """Render queues with their current settings."""
+    diagnosis = call.services.diagnosis()
+    return [queue_view(call, name, *settings_of(call.services, name), diagnosis) for name in names]
 
 
 def queue_view(
-    services: Services, name: str, settings: QueueSettings, version: int
+    call: ScopedCall,
+    name: str,
+    settings: QueueSettings,
+    version: int,
+    diagnosis: Diagnosis | None = None,
 ) -> QueueDetails:
     """Render a queue with the given settings."""
-    dispatcher = services.dispatcher
+    services, dispatcher = call.services, call.services.dispatcher
+    diagnosis = diagnosis or services.diagnosis()
+    delays = [] if diagnosis is None else diagnosis.of_queue(name)
+    reasons = tuple(reason_view(call, delay) for delay in delays[:_REASONS_SHOWN])
     counts = services.state.queues.get(name) or QueueCounts(name)
     serving = services.serving()
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
     waiting = dispatcher.waiting_for_worker(name).items()
     declared = services.state.declarations.queues.get(name) or QueueDeclaration(name)
-    view = QueueDetails(
+    return QueueDetails(
         name=name,
         state=cast("messages.QueueState", settings.state),
         max_concurrency=settings.max_concurrency or None,
@@ -75,8 +82,9 @@ def queue_view(
         declared_by=declared.app if declared.has_limits else None,
         overridden=declared.overridden_in(settings),
         applied_index=services.applied_index,
+        wait_reason=next((x for x in reasons if x.stuck or dispatcher.ready_depth(name)), None),
+        wait_reasons=reasons,
     )
-    return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))
 
 
 def stored_rate(limit: messages.RateLimit, level: int) -> RateLimit:
@@ -100,56 +108,6 @@ def rate_view(rate: RateLimit | None) -> messages.RateLimit | None:
         return None
     burst = rate.burst or None
     return messages.RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
-
-
-def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
-    """Return None if nothing waits, or if only the leader knows."""
-    if not queue.ready:
-        return None
-    if queue.waiting_for_room and queue.state != "paused":
-        return WaitReason(describe_shortage(queue), stuck=False)
-    if queue.held_back_by:
-        return WaitReason(_describe_limit(queue, queue.held_back_by[0]), stuck=False)
-    has_free_worker = queue.waiting_claims and not (queue.waiting_for_worker or queue.declined)
-    if queue.waiting_for_limits >= (1 if has_free_worker else queue.ready):
-        text = f"Named limits stop {queue.waiting_for_limits:,} of its due jobs"
-        return WaitReason(text, stuck=False)
-    if queue.oldest_due_ms is None or now_ms - queue.oldest_due_ms < _NOTICEABLE_MS:
-        return None
-    if queue.waiting_for_worker:
-        tasks = ", ".join(islice(queue.waiting_for_worker, 3))
-        if queue.draining_versions:
-            tasks += f" (those of {', '.join(queue.draining_versions)} are draining)"
-        return WaitReason(f"No worker has the task {tasks}", stuck=True)
-    if queue.declined:
-        count, message = sum(queue.declined.values()), next(iter(queue.declined))
-        jobs = "1 job" if count == 1 else f"{count:,} jobs"
-        return WaitReason(f"No worker understands the arguments of {jobs} ({message})", stuck=True)
-    if queue.waiting_claims:
-        text = "The idle workers do not match, or an earlier run must end first"
-        return WaitReason(text, stuck=False)
-    if queue.leased:
-        return WaitReason("All workers are busy", stuck=False)
-    return WaitReason("No worker is claiming", stuck=True)
-
-
-def describe_shortage(queue: QueueDetails) -> str:
-    """Name the limit that a queue with executions that wait for room has reached."""
-    limit, remedy = "its share of the memory budget", "give the nodes more memory"
-    if queue.max_bytes and 2 * (queue.used_bytes or 0) >= queue.max_bytes:
-        limit, remedy = f"its quota of {queue.max_bytes:,} bytes", "raise the quota"
-    return (
-        f"Its work fills {limit}, so {queue.waiting_for_room:,} executions wait for others to end."
-        f" To speed that up, {remedy} or cancel executions"
-    )
-
-
-def _describe_limit(queue: QueueDetails, limit: str) -> str:
-    if limit == "max_concurrency":
-        return f"At its limit of {queue.max_concurrency} running"
-    if limit == "max_concurrency_per_key":
-        return f"At its limit of {queue.max_concurrency_per_key} running per key"
-    return "The queue is paused" if limit == "paused" else "At its rate limit"
 
 
 def memory_warning(memory: MemoryAccount) -> str | None:

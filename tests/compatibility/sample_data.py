@@ -18,7 +18,14 @@ HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 LIMITS = {"claim_memory_ms": HOUR_MS, "request_memory_ms": HOUR_MS}
 PAYLOAD = {"text": "é☃", "numbers": [1, -2, 2.5, 2**53], "nothing": None, "flag": True}
-PER_NODE = ("applied_index", "ready", "oldest_due_ms", "waiting_claims", "held_back_by")
+PER_NODE = (
+    "applied_index",
+    "ready",
+    "oldest_due_ms",
+    "waiting_claims",
+    "held_back_by",
+    "wait_reasons",
+)
 """Response fields that are not part of the replicated state."""
 
 
@@ -40,6 +47,7 @@ class Api:
     async def get(self, path: str):
         separator = "&" if "?" in path else "?"
         found = await self.call("GET", f"{path}{separator}consistency=strong")
+        (found.get("wait_reason") or {}).pop("waited_ms", None)  # it grows between two reads
         return {key: value for key, value in found.items() if key not in PER_NODE}
 
     async def metrics(self) -> str:

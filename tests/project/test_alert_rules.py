@@ -1,18 +1,14 @@
 """promtool runs each rule of configs/alerts.yml on a healthy cluster and on one with its fault."""
 
-import json
-import subprocess
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 import yaml
 
-from support.programs import program
+from support.alert_rules import RULES, promtool_test
 
 pytestmark = pytest.mark.slow
 
-RULES = Path(__file__).resolve().parents[2] / "configs" / "alerts.yml"
 ALERTS = {
     rule["alert"]
     for group in yaml.safe_load(RULES.read_text())["groups"]
@@ -54,7 +50,7 @@ HEALTHY = {
     **everywhere("timeball_clock_step_seconds_count", 1),
     **everywhere(VIEW_FAILURES, 1, 'view="metrics"'),
     **everywhere("timeball_log_time_ahead_seconds", -60),
-    on("a", "timeball_oldest_due_age_seconds", MAIL): 299,
+    on("a", "timeball_backlog_age_seconds", MAIL): 299,
     **everywhere("timeball_paused_queue", 0, MAIL),
     **everywhere("timeball_dead_executions", 0, MAIL),
     MISSED: 0,
@@ -81,7 +77,12 @@ def at_node(alert, metric, value, after, labels=""):
     return Case(changes, after, alert, 'instance="b"' + (labels and "," + labels))
 
 
-OLD_BACKLOG = {on("a", "timeball_oldest_due_age_seconds", MAIL): 301}
+OLD_BACKLOG = {on("a", "timeball_backlog_age_seconds", MAIL): 301}
+CAUSE = 'cause="no_worker"'
+STUCK = {
+    on("a", "timeball_stuck_age_seconds", f"{MAIL},{CAUSE}"): 61,
+    on("a", "timeball_stuck_cause_info", f'{CAUSE},severity="critical",remedy="Start one"'): 1,
+}
 PAUSED = everywhere("timeball_paused_queue", 1, MAIL)
 B_IS_DOWN = {**everywhere("timeball_raft_peers_connected", 1), **gone("b"), on("b", "up"): 0}
 ALL_DOWN = {**dict.fromkeys(HEALTHY), **everywhere("up", 0)}
@@ -110,10 +111,11 @@ CASES = [
     at_node("TimeballClockStepped", "timeball_clock_step_seconds_count", 2, 0),
     at_node("TimeballDerivedViewFailed", VIEW_FAILURES, 2, 0, 'view="metrics"'),
     at_node("TimeballLogTimeAhead", "timeball_log_time_ahead_seconds", 3, 1),
+    Case(STUCK, 4, "TimeballQueueStuck", f'{MAIL},{CAUSE},remedy="Start one"'),
     Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
     Case({MISSED: 1}, 0, "TimeballDeadlinesExceeded", MAIL),
-    Case({**OLD_BACKLOG, **PAUSED}, 24 * 60, "TimeballQueuePaused", MAIL),
+    Case(PAUSED, 24 * 60, "TimeballQueuePaused", MAIL),
     Case(everywhere("timeball_parked_timetables", 1), 0, "TimeballTimetableParked"),
     Case(
         {on("a", "timeball_unhealthy_schedule", 'schedule="digest",health="blocked"'): 1},
@@ -141,15 +143,6 @@ def expect_firing(minute, *label_sets):
         "eval_time": f"{minute}m",
         "exp_samples": [{"labels": labels, "value": 1} for labels in label_sets],
     }
-
-
-def promtool_test(directory, series, expectations):
-    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": expectations}]
-    path = directory / "test.json"
-    path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
-    command = [program("promtool"), "test", "rules", path]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_every_alert_rule_has_a_test_case():

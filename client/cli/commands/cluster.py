@@ -64,9 +64,12 @@ def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) ->
     counts = _leader_counts(brief, view, read_options)
     cli.show(view, lambda _: _text(_with_progress(brief, view), counts))
     full = [  # a follower's own view does not know them
-        f"queue {queue.name} is full. {queue.wait_reason.text}"
+        f"queue {queue.name} is full. {reason.advice}"
         for queue in counts.values()
-        if queue.waiting_for_room and queue.wait_reason
+        for reason in queue.wait_reasons or [queue.wait_reason]
+        if queue.waiting_for_room
+        and reason
+        and reason.cause in ("", "queue_full", "full_queue_stalled", "queue_paused")
     ]
     if problems := health.problems(view) + full:
         for problem in problems:

@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from timeball.client.api.client import Client
+from timeball.client.api.wait_reasons import known_reason
 from timeball.client.cli import output
 from timeball.client.cli.commands import checkpoints, pauses
 from timeball.client.cli.commands.history import export, search
@@ -25,7 +26,7 @@ from timeball.client.cli.execution_views import (
 from timeball.client.cli.options import option
 from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.definitions.sensitive import masked_payload
-from timeball.client.messages import AttemptView, ExecutionView
+from timeball.client.messages import AttemptView, ExecutionView, WaitReason
 from timeball.client.runtime.logs import printable
 
 
@@ -59,10 +60,16 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
         return view, payload if show_sensitive else masked_payload(payload), stored
 
     view, payload, stored = cli.call(read)
+    reason = None
+    if view.finished_at is None:
+        reason = cli.call(lambda client: known_reason(client.wait_reason(view.execution_id)))
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
+    response |= {"wait_reason": reason} if reason else {}
     cli.show(
         response,
-        lambda _: "\n\n".join([_format_details(view, payload), *checkpoints.format_stored(stored)]),
+        lambda _: "\n\n".join(
+            [_format_details(view, payload, reason), *checkpoints.format_stored(stored)]
+        ),
     )
 
 
@@ -130,7 +137,7 @@ def executions_table(view: ExecutionView) -> output.Row:
     }
 
 
-def _format_details(view: ExecutionView, payload: Any) -> str:
+def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None = None) -> str:
     head = output.key_values(
         ("execution", view.execution_id),
         ("job", view.job_id),
@@ -138,6 +145,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         ("task", view.task),
         *describe_payload(payload),
         ("state", _state(view)),
+        ("why it waits", reason and reason.advice),
         ("waiting for", describe_waits(view.waiting_for)),
         *(("held back", wait.text) for wait in view.waiting_for_limits),
         ("paused since", view.paused and view.paused.since_at),

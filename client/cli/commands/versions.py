@@ -67,7 +67,7 @@ def _show_state(cli: CliContext, response: VersionState) -> None:
 def _table(view: VersionView) -> output.Row:
     state = "draining" if view.draining else "active"
     if view.stuck:
-        state += f", {sum(view.stuck.values()):,} stuck"
+        state += f", {sum(view.stuck.values()):,} without a worker"
     elif view.draining and not view.runs:
         state = "drained"
     return {

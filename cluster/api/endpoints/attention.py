@@ -1,7 +1,7 @@
 """The endpoint that lists what needs an operator's attention, for the web UI and `timeball top`.
 
-It reads through the handlers of other endpoints. So it shows a key only what that key can read
-there, and costs no more than one page of each.
+It shows a key only what that key can read from other endpoints, and costs no more than one page of
+each. `health.wait_causes` lists the ways in which jobs can be stuck.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
-from timeball.cluster.api.endpoints.queues import list_queues
 from timeball.cluster.api.endpoints.schedules import list_schedules
+from timeball.cluster.health.diagnosis import Delay
+from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.history.children import handled_among
-from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.named_limits import overridden_settings
-from timeball.cluster.services.queues import wait_reason
+from timeball.cluster.services.queues import settings_of
 from timeball.cluster.services.versions import versions_of
+from timeball.cluster.services.wait_reasons import extent_and_remedy
 from timeball.cluster.wire.query import Parameter, QueryString
 
 endpoints = Endpoints("cluster")
@@ -87,7 +88,6 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
         as_text = QueryString({name: str(value) for name, value in query.items()})
         return await handler(ApiCall(services, call.request, as_text, None))
 
-    queues = await read(list_queues, limit=CHECKED_QUEUES)
     now_ms = services.now_ms()
     schedules = await read(
         list_schedules, health="unhealthy", limit=MAX_FINDINGS, fires=0, outcomes=0
@@ -95,9 +95,8 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
     handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
-        *_check_stores(call),
         *check_versions(versions_of(services, call.may_use) if _knows_workers(call) else []),
-        *check_queues(queues, now_ms),
+        *await _check_queues(call),
         *_check_limits(call),
         *_check_declarations(call),
         *check_schedules(schedules),
@@ -106,21 +105,51 @@ async def _check_jobs(call: ApiCall) -> list[Finding]:
     ]
 
 
+async def _check_queues(call: ApiCall) -> list[Finding]:
+    """Find queues that are stuck, behind, paused or overridden."""
+    services, state, diagnosis = call.services, call.services.state, call.services.diagnosis()
+    page = call.queue_names("", CHECKED_QUEUES + 1, state.queue_names, state.configured_names)
+    names, found = page[:CHECKED_QUEUES], list[Finding]()
+    if diagnosis is not None:
+        names += [x for x in diagnosis.queues_without_jobs() if call.may_use(x) and x not in names]
+    elif names:
+        found.append(unchecked("backlog of the queues", "Only the leader knows it."))
+    for name in names:
+        await services.time_slice.wait_for_time()
+        settings, declared = settings_of(services, name)[0], state.declarations.queues.get(name)
+        of_queue = partial(Finding, subject="queues", id=name)
+        if declared is not None and (overridden := declared.overridden_in(settings)):
+            detail = _describe_override(overridden, f"queue clear-limits {name}")
+            found.append(of_queue("warning", f"The limits of queue {name} are overridden", detail))
+        delays = [] if diagnosis is None else diagnosis.of_queue(name)
+        # A fault that has no count of jobs is not ordinary queueing, however short it is.
+        delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
+        found += [_of_delay(call, name, delay) for delay in delays]
+        if settings.state == "paused" and Cause.QUEUE_PAUSED not in [x.cause for x in delays]:
+            found.append(of_queue("info", f"Queue {name} is paused", ""))
+    if len(page) > CHECKED_QUEUES:
+        title = f"Only the first {CHECKED_QUEUES:,} queues were checked"
+        found.append(Finding("info", title, "", "queues"))
+    return found
+
+
+def _of_delay(call: ApiCall, queue: str, delay: Delay) -> Finding:
+    state = "is behind" if delay.is_backlog else "has jobs that are held back"
+    if delay.is_stuck or delay.cause is Cause.QUEUE_PAUSED:
+        state = "is stuck" if delay.is_stuck else "is paused"
+    detail = f"{delay.describe(call.may_use_limit)}. {extent_and_remedy(delay)}"
+    shows_limit = delay.limit and call.may_use_limit(delay.limit)
+    subject = ("limits", delay.limit) if shows_limit else ("queues", queue)
+    return Finding(delay.severity, f"Queue {queue} {state}", detail, *subject, delay.cause.label)
+
+
 def _check_limits(call: ApiCall) -> Iterator[Finding]:
-    """Report the named limits that are overridden, or that jobs wait for and nothing declares."""
+    """Report the named limits that are overridden."""
     for name, known in call.services.state.limits.definitions.items():
         names = overridden_settings(known.override) if known.declared else ()
         if names and call.may_use_limit(name):
             detail = _describe_override(names, f"limits clear {name}")
             yield Finding("warning", f"Limit {name} is overridden", detail, "limits", name)
-    for name, count in call.services.dispatcher.waiting_by_limit().items():
-        if (
-            count
-            and name not in call.services.state.limits.definitions
-            and call.may_use_limit(name)
-        ):
-            detail = f"Due jobs that wait for it: {count:,}. Start a worker of the app that has it."
-            yield Finding("critical", f"Limit {name} is not declared", detail, "limits", name)
 
 
 def _check_declarations(call: ApiCall) -> Iterator[Finding]:
@@ -139,17 +168,6 @@ def _describe_override(names: tuple[str, ...], command: str) -> str:
 def _knows_workers(call: ApiCall) -> bool:
     """Whether this node has led for long enough to have heard from every worker."""
     return call.services.serving() and call.services.dispatcher.workers().is_complete
-
-
-def _check_stores(call: ApiCall) -> Iterator[Finding]:
-    """Report the object stores that workers cannot use. Only the leader hears of them."""
-    for store, errors in call.services.dispatcher.failing_stores().items():
-        if entries := [entry for entry in errors if call.may_use(entry.queue)]:
-            queues, workers = sorted({x.queue for x in entries}), len({x.worker for x in entries})
-            title = f"{workers:,} worker{'' if workers == 1 else 's'} cannot use the store {store}"
-            named = ", ".join(queues[:5]) + (", …" if len(queues) > 5 else "")
-            detail = f"Jobs with large values wait in {named}. Error: {errors[entries[-1]]}"
-            yield Finding("critical", title, detail, "queues", queues[0])
 
 
 async def _count_handled(call: ApiCall, since_ms: int) -> Counter[tuple[str, str, str]]:
@@ -265,40 +283,14 @@ def unchecked(what: str, why: str) -> Finding:
     return _of_cluster("critical", f"Cannot check the {what}", why)
 
 
-def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
-    """Find queues that are paused or overridden, or whose due executions have waited for long."""
-    if any(queue.ready is None for queue in page.queues):
-        yield unchecked("backlog of the queues", "Only the leader knows it.")
-    for queue in page.queues:
-        found = partial(Finding, subject="queues", id=queue.name)
-        waited_ms = 0 if queue.oldest_due_ms is None else now_ms - queue.oldest_due_ms
-        backlog = ""
-        if queue.ready:
-            backlog = f"{queue.ready:,} due, the oldest for {format_duration(max(waited_ms, 0))}."
-        if queue.overridden:
-            detail = _describe_override(queue.overridden, f"queue clear-limits {queue.name}")
-            yield found("warning", f"The limits of queue {queue.name} are overridden", detail)
-        if queue.state == "paused":
-            yield found("warning", f"Queue {queue.name} is paused", backlog)
-        elif waited_ms >= LONG_WAIT_MS and (reason := wait_reason(queue, now_ms)):
-            severity: Severity = "critical" if reason.stuck else "warning"
-            title = f"Queue {queue.name} is {'stuck' if reason.stuck else 'behind'}"
-            yield found(severity, title, f"{reason.text}. {backlog}")
-    if page.cursor is not None:
-        title = f"Only the first {len(page.queues):,} queues were checked"
-        yield Finding("info", title, "", "queues")
-
-
 def check_versions(versions: list[messages.VersionView]) -> Iterator[Finding]:
-    """Report pinned runs, whether due or suspended, whose version has no worker in their queue."""
+    """Note pinned runs without a worker. Their version may have scaled to zero while they sleep."""
     for version in versions:
         if count := sum(version.stuck.values()):
-            runs = "1 run is" if count == 1 else f"{count:,} runs are"
-            detail = (
-                f"It has no worker in queue {', '.join(islice(version.stuck, 5))}. Start one, or"
-                f" use `timeball versions move {version.name} --to VERSION`."
-            )
-            yield Finding("critical", f"{runs} stuck on version {version.name}", detail, "workers")
+            runs = "1 run" if count == 1 else f"{count:,} runs"
+            title = f"Version {version.name} has no worker for {runs}"
+            detail = f"Once due, they need one in queue {', '.join(islice(version.stuck, 5))}."
+            yield Finding("info", title, detail, "workers")
 
 
 def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:

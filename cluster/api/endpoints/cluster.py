@@ -20,12 +20,14 @@ from timeball.cluster.api.encoding.handler_results import AUTHORIZATION, Handler
 from timeball.cluster.api.errors.problems import RETRY_MS
 from timeball.cluster.api.writes.admin import record_action, record_on_any_node
 from timeball.cluster.config import NodeSettings
+from timeball.cluster.health.diagnosis import Delay, bound_of
 from timeball.cluster.health.node_health import IN_TOUCH_S
+from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.http.messages import Request
 from timeball.cluster.maintenance.log_time import ClocksDisagree
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.services.node import Services
-from timeball.cluster.services.queues import describe_shortage, memory_warning, queue_details
+from timeball.cluster.services.queues import memory_warning
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import new_digest
 from timeball.cluster.wire.timestamps import render_optional
@@ -121,8 +123,9 @@ def _memory_problem(services: Services) -> str | None:
     """Name a full budget, or the first queue whose executions wait for room."""
     if names := services.dispatcher.queues_without_room():
         more = f" (and {len(names) - 1:,} more)" if len(names) > 1 else ""
-        cause = describe_shortage(queue_details(services, names[0]))
-        return f"queue {names[0]}{more} is full. {cause}"
+        jobs = services.dispatcher.waiting_for_room(names[0])
+        full = Delay(Cause.QUEUE_FULL, 0, bound_of(services.state, names[0]), jobs)
+        return f"queue {names[0]}{more} is full. {full.describe()}. {full.cause.remedy}"
     if services.state.memory.free > 0:
         return None
     return "the memory budget is full, so new work gets 429: cancel jobs, or add memory"

@@ -28,6 +28,7 @@ from timeball.cluster.history.lookups import (
 )
 from timeball.cluster.search.summaries import marked_payload, summarize
 from timeball.cluster.services.named_limits import limit_waits
+from timeball.cluster.services.wait_reasons import reason_of_execution
 from timeball.cluster.state.model.records import Execution, Job, payload_of
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.wire.ids import (
@@ -196,6 +197,19 @@ async def get_execution(call: ApiCall) -> HandlerResult:
         headers[APPLIED] = f"wait={wait_s}"
     view = render_execution(call, execution, services.wall_clock_ms())
     return HandlerResult(view, headers=headers)
+
+
+@endpoints.get(
+    "/v1/executions/{execution_id}/wait-reason",
+    summary="Get what holds up an execution, or a job that it waits for",
+    permission=permissions.READ_OR_SUBMIT,
+    prefers_leader=True,
+    replies={200: Reply(messages.ExecutionWait, "The cause and its remedy.")},
+)
+async def get_wait_reason(call: ApiCall) -> messages.ExecutionWait:
+    await call.wait_until_fresh()
+    execution = await require_execution(call, call.request.parameters["execution_id"])
+    return messages.ExecutionWait(reason_of_execution(call, execution))
 
 
 async def require_execution(call: ApiCall, text: str) -> Execution:

@@ -23,7 +23,7 @@ from timeball.cluster.api.parsing.preconditions import (
     with_etag,
 )
 from timeball.cluster.api.writes.admin import Write
-from timeball.cluster.services.queues import queue_details, queue_rate, queue_view, settings_of
+from timeball.cluster.services.queues import queue_rate, queue_view, queue_views, settings_of
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
@@ -78,7 +78,7 @@ async def list_queues(call: ApiCall) -> messages.QueueList:
     state = services.state
     page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
     shown = page[:limit]
-    views = [queue_details(services, name) for name in shown]
+    views = queue_views(call, shown)
     del views[count_fitting(sum(map(len, one.waiting_for_worker or ())) for one in views) :]
     cursor = views[-1].name if len(views) < len(page) else None
     return messages.QueueList(views, cursor, services.applied_index)
@@ -99,7 +99,7 @@ async def get_queue(call: ApiCall) -> HandlerResult:
     name = _parse_name(call)
     await call.wait_until_fresh()
     settings, version = settings_of(services, name)
-    view = queue_view(services, name, settings, version)
+    view = queue_view(call, name, settings, version)
     return with_etag(call.request, view, etag_of(version), services.state.level)
 
 
@@ -222,7 +222,7 @@ async def _configure(call: ApiCall, change: QueueChange, reset: bool = False) ->
     result = await Write(call, QueueConfigured).propose(configure)
     match result.status:
         case ChangeStatus.CHANGED | ChangeStatus.UNCHANGED:
-            view = queue_view(call.services, name, result.settings, result.version)
+            view = queue_view(call, name, result.settings, result.version)
             return HandlerResult(view, headers={"ETag": etag_of(result.version)})
         case ChangeStatus.OTHER_VERSION:
             raise _version_mismatch(name, result.version)

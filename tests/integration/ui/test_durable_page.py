@@ -176,7 +176,9 @@ async def test_resumptions_are_not_called_attempts_and_can_be_cancelled_in_bulk(
 
 
 async def test_a_queue_without_a_worker_is_shown_as_stuck(admin, client):
-    await client.create(queue="abandoned")
+    job = await client.create(queue="abandoned")
+    await admin.go(f"executions/{job.execution_id}")
+    await admin.shows("Stuck. No worker is claiming. Start a worker for this queue.")
     for route, place in {"": "row", "queues": "row", "queues/abandoned": "main"}.items():
         await admin.go(route)
         badge = admin.page.get_by_role(place).filter(has_text="abandoned").locator(".badge").first

@@ -301,7 +301,7 @@ async def test_a_version_is_drained_and_its_stuck_runs_are_moved(admin, client):
     await client.claim(worker="old", queue="pinned", tags=["version:shop@1"], wait_ms=20_000)
     await client.remove_worker("old")
     await admin.go("workers")
-    await admin.shows("1 stuck")
+    await admin.shows("1 without a worker")
     await admin.click("Drain version shop@1")
     await admin.shows("Version shop@1 gets only the jobs that need it.")
     await admin.click("Move runs version shop@1")

@@ -184,9 +184,12 @@ async def test_the_overview_links_to_a_queue_that_needs_attention(admin, client)
     await client.pause_queue("attention")
     await admin.go("queues")
     await admin.go("")
-    if await (more := admin.page.get_by_role("button", name=re.compile("^Show .* more"))).count():
+    more = admin.page.get_by_role("button", name=re.compile("^Show .* more"))
+    link = admin.page.get_by_role("link", name="Queue attention is paused")
+    await expect(link.or_(more).first).to_be_visible()
+    if await more.count():
         await more.click()
-    await admin.page.get_by_role("link", name="Queue attention is paused").click()
+    await link.click()
     await expect(admin.button("Resume queue attention")).to_be_visible()
 
 

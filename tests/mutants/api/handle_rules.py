@@ -30,8 +30,8 @@ RULES = (
     Mutant(
         "result-of-another-task",
         "`get_result` does not return another task's result.",
-        "client/tasks/definition.py::Task.result",
-        'execution.task not in ("", self.name, *self.aliases)',
+        "client/tasks/results.py::wait_for_result",
+        "execution.task not in names",
         "False",
         ["test_get_result_refuses_the_job_of_another_task"],
     ),

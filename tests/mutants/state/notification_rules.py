@@ -54,7 +54,7 @@ RULES = (
         "notify-about-own-queue",
         "A queue in which only notifications wait is not reported as stuck.",
         "cluster/background/conditions.py::ConditionObserver._queues",
-        "own[name]",
+        "own.get(name)",
         "Counter()",
         PILE,
     ),

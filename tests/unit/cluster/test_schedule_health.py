@@ -126,7 +126,7 @@ async def test_suspended_run_is_healthy_unless_it_displaces_later_ones(cluster, 
     [
         ("skip", "holds up later ones"),
         ("buffer_one", "holds up later ones"),
-        ("allow", "the workers of queue default are busy"),
+        ("allow", "in queue default. All workers are busy"),
     ],
 )
 async def test_long_run_makes_the_following_ones_late(cluster, digest, overlap, cause):

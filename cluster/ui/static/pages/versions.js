@@ -36,7 +36,10 @@ export function Versions() {
 function state({ draining, runs, stuck }) {
   const waiting = Object.values(stuck).reduce((sum, each) => sum + each, 0);
   const drained = runs ? "draining" : "drained";
-  return [badge(draining ? drained : "active"), waiting > 0 && badge(`${waiting} stuck`, "bad")];
+  return [
+    badge(draining ? drained : "active"),
+    waiting > 0 && badge(`${waiting} without a worker`, "neutral"),
+  ];
 }
 
 /** @param {Api.VersionView} version */
@@ -62,7 +65,8 @@ function controls({ name, draining, runs, unpinned = 0 }) {
   }
   return [
     canOnCluster("admin") && actionButton(draining ? "Resume" : "Drain", subject, toggle),
-    runs > unpinned && dialogButton("Move runs", subject, () => moveDialog(name, { version: name })),
+    runs > unpinned &&
+      dialogButton("Move runs", subject, () => moveDialog(name, { version: name })),
   ];
 }
 

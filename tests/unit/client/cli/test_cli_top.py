@@ -43,7 +43,8 @@ def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
     text = text_of(overview, 120, 30)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert lines[2:3] == [
-        "! Queue abandoned is stuck. No worker is claiming. 12 due, the oldest for 45.0 s.",
+        "! Queue abandoned is stuck. No worker is claiming. 12 waiting, the oldest for 45.0 s."
+        " Start a worker for this queue.",
     ]
     assert lines[3].startswith("! Schedule mail.send is failing. Its last 4 runs failed: 日本語")
     assert lines[5].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")

@@ -38,7 +38,7 @@ DETAILS = {"name": "w", "instruction": "quiet", "instructed_at": None, "applied_
             "versions list",
             "/v1/versions",
             {"versions": [VERSION]},
-            "shop@1 draining, 2 stuck 3 a, b w",
+            "shop@1 draining, 2 without a worker 3 a, b w",
         ),
         ("versions drain shop@1", "/v1/versions/shop%401/drain", DRAINING, "state draining"),
         ("versions move shop@1 --to shop@2", "/v1/versions/move", {"moved": 3}, "moved 3"),

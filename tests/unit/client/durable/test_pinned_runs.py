@@ -147,8 +147,8 @@ async def test_run_without_a_worker_is_stuck_until_it_is_moved(fleet):
     await fleet.roll_over()
     await fleet.workers["1"].stop()
     await fleet.cluster.advance(MINUTE)
-    finding = (await client.findings()).findings[0]
-    assert finding.title == "1 run is stuck on version shop@1"
+    (finding,) = [x for x in (await client.findings()).findings if x.subject == "workers"]
+    assert (finding.severity, finding.title) == ("info", "Version shop@1 has no worker for 1 run")
     assert (await client.versions())[0].examples == [job.execution_id]
     await fleet.cluster.advance(10 * MINUTE)
     reason = (await client.queue("shop")).wait_reason

@@ -84,7 +84,7 @@ async def test_each_key_has_its_allowance_and_the_views_say_who_waits(cluster):
     (wait,) = next(view.waiting_for_limits for view in views if view.state == "active")
     assert wait.text == f"Key 'a' of limit 'tenant' is at its rate limit until {wait.until_at}"
     queue = await api.queue("default")
-    assert queue.wait_reason.text == "Named limits stop 4 of its due jobs"
+    assert (queue.wait_reason.cause, queue.wait_reason.jobs) == ("key_at_rate", 4)
 
 
 async def test_cost_that_can_never_fit_is_refused_unless_its_key_allows_more(cluster):

@@ -73,7 +73,7 @@ async def test_small_jobs_go_on_while_large_ones_wait_for_the_store(store, large
         assert await (await small.submit(client)).result(wait=SOON) == "done"
 
         name = store.url.partition("?")[0]
-        [finding] = [each for each in (await client.findings()).findings if name in each.title]
+        [finding] = [each for each in (await client.findings()).findings if name in each.detail]
         assert "Not a directory" in finding.detail
         assert failing_workers(cluster) == {name: 1}
         for job in (jobs[0], jobs[-1]):
@@ -83,7 +83,7 @@ async def test_small_jobs_go_on_while_large_ones_wait_for_the_store(store, large
         assert len({await job.result() for job in jobs}) == 1
         assert running["most"] <= 10
         await cluster.advance(seconds=5)
-        assert [each for each in (await client.findings()).findings if name in each.title] == []
+        assert [each for each in (await client.findings()).findings if name in each.detail] == []
         assert failing_workers(cluster) == {}
 
 

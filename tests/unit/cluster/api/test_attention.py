@@ -32,15 +32,15 @@ async def test_a_queue_is_listed_with_its_reason_after_30_seconds(cluster):
     for queue in ("busy", "limited"):
         await client.claim(worker=queue, queue=queue, max_executions=1, lease_ms=600_000)
     await cluster.advance(seconds=29)
-    assert await findings_about(client, "queues") == [("warning", "Queue paused is paused", "")]
+    assert await findings_about(client, "queues") == [("info", "Queue paused is paused", "")]
     await cluster.advance(seconds=2)
     found = [(a, b, c.partition(", the")[0]) for a, b, c in await findings_about(client, "queues")]
     assert found == [
-        ("critical", "Queue alone is stuck", "No worker is claiming. 2 due"),
-        ("critical", "Queue tasks is stuck", "No worker has the task send. 1 due"),
-        ("warning", "Queue busy is behind", "All workers are busy. 1 due"),
-        ("warning", "Queue limited is behind", "At its limit of 1 running. 1 due"),
-        ("warning", "Queue paused is paused", ""),
+        ("critical", "Queue alone is stuck", "No worker is claiming. 2 waiting"),
+        ("critical", "Queue tasks is stuck", "No worker has the task send. 1 waiting"),
+        ("warning", "Queue busy is behind", "All workers are busy. 1 waiting"),
+        ("warning", "Queue limited is behind", "At its limit of 1 running. 1 waiting"),
+        ("info", "Queue paused is paused", ""),
     ]
 
 

@@ -30,6 +30,7 @@ from timeball.client.messages import DeclaredTask, Hold, NewStep, TaskDeclaratio
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.endpoints import notifications as views
 from timeball.cluster.background import conditions, notifier
+from timeball.cluster.health import diagnosis
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import notifications
 
@@ -330,7 +331,7 @@ async def test_new_leader_neither_raises_nor_clears_a_stuck_queue_falsely(histor
 
 @virtual
 async def test_queue_is_stuck_if_its_workers_hang_or_lack_a_tag(history_nodes, monkeypatch):
-    monkeypatch.setattr(conditions, "STALLED_MS", 3_000)
+    monkeypatch.setattr(diagnosis, "STALLED_MS", 3_000)
     client = await history_nodes().ready()
     await put(client, When("queue_stuck", for_ms=1_000))
     await client.create_many([NewJob(queue=name) for name in ("hung", "busy", "mixed")] * 12)
@@ -348,9 +349,9 @@ async def test_queue_is_stuck_if_its_workers_hang_or_lack_a_tag(history_nodes, m
         await start_one("mixed")
         await asyncio.sleep(1)
     (firing,) = await receive(client, 0)
-    assert {one.name: one.message.partition(" has started")[0] for one in firing.examples} == {
-        "hung": "All workers are busy, and no job",
-        "mixed": "No job that requires the worker tags gpu",
+    assert {one.name: one.message.partition(".")[0] for one in firing.examples} == {
+        "hung": "All workers are busy, and no job has started lately",
+        "mixed": "No worker has the tags gpu",
     }
 
 

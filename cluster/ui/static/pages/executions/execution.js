@@ -13,7 +13,7 @@ import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
 import { JobAudit } from "../audit.js";
 import { limitLinks } from "../limits/limits.js";
-import { getQueue } from "../queues/waiting.js";
+import { getWaitReason, reasonNotice } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
@@ -61,7 +61,7 @@ function details(execution, job) {
     ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${execution.paused && notice("warning", pausing(execution.paused, waits))}
-    ${waits && !execution.paused && html`<${Waiting} execution=${execution} />`}
+    ${!finished_at && html`<${Waiting} execution=${execution} waits=${waits} />`}
     <div class="card body">${summary(execution, job.data)}</div>
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
     ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
@@ -148,10 +148,20 @@ function pausing({ since_at, reason }, waits) {
   return waits ? since : `${since} It runs until its next checkpoint or the end of this attempt.`;
 }
 
-/** @param {{execution: Api.ExecutionView}} props */
-function Waiting({ execution }) {
+/** @param {{execution: Api.ExecutionView, waits: boolean}} props */
+function Waiting({ execution, waits }) {
+  const { execution_id: id, due, paused, waiting_for_limits: limits } = execution;
+  const { data: reason } = usePoll(() => getWaitReason(id), [id], 2_000);
+  // The execution itself describes a pause or a named limit more precisely.
+  const showsReason = reason && (reason.stuck || !(paused || limits?.length));
+  return html`
+    ${showsReason && reasonNotice(reason)}
+    ${waits && !paused && !(due && reason?.stuck) && waiting(execution)}`;
+}
+
+/** @param {Api.ExecutionView} execution */
+function waiting(execution) {
   const { queue, due, due_at, state, waiting_for, waiting_for_limits: limits } = execution;
-  const { data } = usePoll(async () => (due && can("read") ? getQueue(queue) : null), [due]);
   if (limits?.length) return notice("warning", limits.map(({ text }) => `${text}.`).join(" "));
   if (waiting_for && !due) return notice("info", waitList(waiting_for));
   if (!due)
@@ -159,10 +169,9 @@ function Waiting({ execution }) {
       "info",
       `${state === "retry" ? "The next attempt" : "It"} is due ${relative(due_at)}.`,
     );
-  const reason = data?.wait_reason;
   return notice(
-    "warning",
-    `${waiting_for ? "Its wait ended at" : "It has been due since"} ${dateTime(due_at)}, and ${waiting_for ? "it " : ""}waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
+    "info",
+    `${waiting_for ? "Its wait ended at" : "It has been due since"} ${dateTime(due_at)}, and ${waiting_for ? "it " : ""}waits in queue ${queue}.`,
   );
 }
 

@@ -1,6 +1,6 @@
 /** The list of queues, and the page of one queue. */
 
-import { empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { empty, facts, loaded, PageHeader } from "../../components/layout.js";
 import { memoryUse } from "../../components/progress.js";
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
 import { pager, table } from "../../components/table.js";
@@ -14,7 +14,7 @@ import { RunningActions } from "../bulk/actions.js";
 import { emptyQueueButton } from "../bulk/start.js";
 import { LatestExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
-import { getQueue, getQueues, rateText } from "./waiting.js";
+import { getQueue, getQueues, rateText, reasonNotice } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Queue} from "./waiting.js" */
@@ -137,10 +137,9 @@ export function QueuePage({ id }) {
 
 /** @param {Queue} queue */
 function queueDetails(queue) {
-  const reason = queue.wait_reason;
   const { waiting, suspended, due, running, dead } = tallies(queue);
   return html`
-    ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>${reason.stuck ? "Stuck" : "Held back"}.</strong> ${reason.text}.`)}
+    ${(queue.wait_reasons ?? [queue.wait_reason]).map((one) => one && reasonNotice(one))}
     <div class="card body">
       ${facts([
         ["Waiting", waiting],

@@ -8,10 +8,9 @@ import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith, navigate } from "../../lib/router.js";
-import { can } from "../../lib/session.js";
 import { dateTime, fromInput, MINUTE, now, toInput, toMs, zoneName } from "../../lib/time.js";
 import { errorText } from "../executions/results.js";
-import { getQueue } from "../queues/waiting.js";
+import { getWaitReason } from "../queues/waiting.js";
 import { explanation, stateOf } from "./outcomes.js";
 import { preview } from "./preview.js";
 
@@ -85,7 +84,7 @@ async function answerFromRun(id) {
   }
   if (state === "cancelled") return say("warning", "It was cancelled before it started.");
   if (!due) return say("info", `It is not due until ${dateTime(due_at)}.`);
-  const reason = can("read") && (await getQueue(queue)).wait_reason;
+  const reason = await getWaitReason(id);
   return say(
     "warning",
     `It fired, and still waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,

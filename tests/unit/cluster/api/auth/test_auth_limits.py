@@ -1,5 +1,7 @@
 """A key that is limited to queues uses only the named limits that it was given."""
 
+import asyncio
+
 import pytest
 
 from support.auth_nodes import ADMIN, HOURLY, AuthNodes, read_stream
@@ -192,8 +194,9 @@ async def test_metrics_of_limits_have_bounded_labels(monkeypatch):
         'timeball_limit_waiting_executions{limit="classified"} 1.0',
         'timeball_limit_waiting_executions{limit="(undeclared)"} 2.0',
     }
+    await asyncio.sleep(30)
     findings = (await nodes.admin("GET", "/v1/attention"))["findings"]
-    assert "Limit missing-1 is not declared" in [each["title"] for each in findings]
+    assert ("limit_undeclared", "missing-1") in [(each["cause"], each["id"]) for each in findings]
 
 
 @virtual

@@ -36,7 +36,8 @@ DEFAULTS = {
     "declined": {},
     "draining_versions": [],
     "usable_slots": 0,
-    "wait_reason": {"text": "The queue is paused", "stuck": False},
+    "wait_reason": None,
+    "wait_reasons": [],
     "suspended": 0,
     "applied_index": 7,
 }

@@ -1,0 +1,348 @@
+"""Finds which of the `wait_causes` keep the jobs of a queue, or one job, from running.
+
+Only the leader can, because it knows the workers. Jobs are judged in groups that need the same of a
+worker or wait in one lane, so the work does not grow with a backlog.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property
+from itertools import islice
+from typing import NamedTuple
+
+from timeball.client.messages import Severity, clip, outage_warning
+from timeball.cluster.dispatch.claims.lanes import Lane, Needs
+from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.worker_registry import Presence
+from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
+from timeball.cluster.state.indexes import named_limits
+from timeball.cluster.state.indexes.named_limits import Obstacle
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.named_limits import Uses
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
+
+STALLED_MS = 60_000
+"""Workers that have started a job within this time are only busy."""
+MAX_EXAMINED = 1_000
+"""Of a queue's groups with equal needs, and of its lanes at each limit, longest wait first."""
+_SUBJECTS_SHOWN = 3
+_MAX_SUBJECT = 400
+_RANKS = {cause: place for place, cause in enumerate(Cause)}
+_MISMATCHES = {
+    "no_worker": (Cause.UNKNOWN_TASK, "{task}"),
+    "task": (Cause.UNKNOWN_TASK, "{task}"),
+    "version": (Cause.MISSING_VERSION, "{task} ({detail})"),
+    "app": (Cause.MISSING_APP, "{task} of app {detail}"),
+    "tags": (Cause.MISSING_TAGS, "{detail}"),
+    "arguments": (Cause.UNKNOWN_ARGUMENTS, "{detail}"),
+    "draining": (Cause.WORKERS_DRAINING, "{task} (those of {detail} are draining)"),
+}
+"""The cause and the subject for each `Mismatch.reason`."""
+_LIMIT_CAUSES = {
+    named_limits.UNDECLARED: Cause.LIMIT_UNDECLARED,
+    named_limits.COST_TOO_HIGH: Cause.LIMIT_TOO_LOW,
+    named_limits.TOO_MANY_KEYS: Cause.LIMIT_FULL,
+    named_limits.PAUSED: Cause.LIMIT_PAUSED,
+    named_limits.HELD: Cause.LIMIT_HELD,
+}
+
+
+class Delay(NamedTuple):
+    """Executions that wait for one cause. `jobs` is 0 if their number is unknown."""
+
+    cause: Cause
+    waited_ms: int
+    subject: str = ""
+    jobs: int = 1
+    limit: str = ""
+    """The named limit that stops them. `subject` is then one of its keys, or empty."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether an operator has to act."""
+        return self.cause.severity is not None and self.waited_ms >= self.cause.stuck_after_ms
+
+    @property
+    def is_backlog(self) -> bool:
+        """Whether the jobs are merely behind."""
+        return not (self.is_stuck or self.cause.is_intended)
+
+    @property
+    def severity(self) -> Severity:
+        """How much attention it needs."""
+        if self.is_stuck and self.cause.severity is not None:
+            return self.cause.severity
+        return "warning" if self.is_backlog else "info"
+
+    @property
+    def rank(self) -> tuple[bool, bool, int]:
+        """Lower is more serious."""
+        return not self.is_stuck, not self.is_backlog, _RANKS[self.cause]
+
+    def describe(self, may_name: Callable[[str], bool] = lambda _: False) -> str:
+        """Return a sentence without its full stop. `may_name` says which limits the reader has."""
+        subject = clip(self.subject, _MAX_SUBJECT)
+        if self.limit and not may_name(self.limit):
+            subject = "A named limit"
+        elif self.limit:
+            subject = (f"Key {subject!r} of limit " if subject else "Limit ") + repr(self.limit)
+        jobs = "1 job" if self.jobs == 1 else f"{self.jobs:,} jobs"
+        return self.cause.text.format(subject=subject, count=f"{self.jobs:,}", jobs=jobs)
+
+
+class Diagnosis:
+    """Judges as of `now_ms`. Use one for many queues, because it reads some lists only once."""
+
+    def __init__(
+        self, state: StateMachine, dispatcher: Dispatcher, now_ms: int, *, finds_stalls: bool = True
+    ) -> None:
+        """To tell stalled workers from busy ones, it may have to read all leases."""
+        self._state = state
+        assert dispatcher.scheduler is not None, "only a leader diagnoses"
+        self._dispatcher = dispatcher
+        self._scheduler = dispatcher.scheduler
+        self._now_ms = now_ms
+        self._finds_stalls = finds_stalls
+        self._workers: dict[str, dict[Profile, list[Presence]]] = {}
+        self.examined = 0
+        """The groups so far, for callers that work in slices."""
+
+    def queues_without_jobs(self) -> list[str]:
+        """Return the queues that have a fault although they are empty."""
+        return [queue for queue in self._failing_stores if queue not in self._state.queues]
+
+    def of_queue(self, queue: str, ignored: Mapping[str, int] | None = None) -> list[Delay]:
+        """Return a queue's delays, the most serious first. `ignored` counts due jobs by task."""
+        if self._dispatcher.scheduler is not self._scheduler:  # the term ended between two slices
+            return []
+        found = [*self._not_due.get(queue, ()), *self._of_due(queue, Counter(ignored))]
+        found += self._of_full(queue)
+        for store, error, failed_ms in self._failing_stores.get(queue, ())[:1]:
+            found.append(Delay(Cause.STORE_FAILING, failed_ms, f"{store} ({error})", 0))
+        self.examined += len(found)
+        return _merge(found)
+
+    def of_execution(self, execution: Execution) -> Delay | None:
+        """Return None if it runs, has ended, or waits for a time, a message or another job."""
+        if execution.state in TERMINAL:
+            return None
+        table, found = execution.table, list(self._of_pause_or_tickets(execution))
+        for store, _, failed_ms in self._failing_stores.get(execution.job.queue, ()):
+            if table is not None and outage_warning(store) in table.warnings:
+                found.append(Delay(Cause.STORE_FAILING, failed_ms, store))
+        full = self._scheduler.ready.without_room.gates.get(execution.job.queue)
+        if full is not None and (execution in full.blocked or execution in full.needs):
+            found += self._of_full(execution.job.queue)
+        is_due = execution.state is ExecutionState.SCHEDULED and execution.due_ms <= self._now_ms
+        if is_due and not found and (delay := self._of_due_execution(execution)):
+            found.append(delay)
+        return min(found, key=lambda one: one.rank, default=None)
+
+    # Due executions.
+
+    def _of_due(self, queue: str, ignored: Counter[str]) -> Iterator[Delay]:
+        ready, now_ms = self._scheduler.ready, self._now_ms
+        if (depth := ready.depth(queue) - ignored.total()) <= 0:
+            return
+        if self._settings(queue).state == PAUSED:
+            yield Delay(Cause.QUEUE_PAUSED, now_ms - (ready.oldest_due_ms(queue) or 0), "", depth)
+            return
+        sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
+        for waiting in () if lanes is None else lanes.waiting.values():
+            yield from filter(None, map(self._of_lane, islice(waiting, MAX_EXAMINED)))
+        if sets is None:
+            return
+        for needs, count in sets.by_needs()[:MAX_EXAMINED]:
+            offers = {} if lanes is None else lanes.offers.get(needs, {})
+            jobs = count - len(offers) - ignored[needs[1]]
+            for lane in islice(offers, MAX_EXAMINED):
+                if delay := self._of_lane(lane):
+                    yield delay
+                else:
+                    jobs += lane.size
+            due_ms = sets.oldest_due_of(*needs) or 0
+            if jobs > 0 and (delay := self._of_ready(queue, needs, due_ms)):
+                yield delay._replace(jobs=jobs)
+
+    def _of_due_execution(self, execution: Execution) -> Delay | None:
+        queue, ready, due_ms = execution.job.queue, self._scheduler.ready, execution.due_ms
+        if not execution.suspended and self._state.awaited_by(execution):
+            return None  # its turn has not come
+        if self._settings(queue).state == PAUSED:
+            return Delay(Cause.QUEUE_PAUSED, self._now_ms - due_ms)
+        if (entry := self._scheduler.limits.gates.entries.get(execution)) is not None:
+            delay = self._at_gates(execution, entry.lane)
+            if delay is not None or not entry.lane.is_offered:
+                return delay
+        return self._of_ready(queue, ready.needs(execution), due_ms, noticeable_ms=0)
+
+    def _of_full(self, queue: str) -> Iterator[Delay]:
+        """A queue can be stalled without due jobs, if writes are refused again and again."""
+        blocked = self._scheduler.ready.without_room
+        stalled_ms, due_ms = self._dispatcher.stalled_for_ms(queue), blocked.oldest_due_ms(queue)
+        if (stalled_ms or due_ms) and self._settings(queue).state != PAUSED:
+            cause = Cause.FULL_QUEUE_STALLED if stalled_ms else Cause.QUEUE_FULL
+            waited_ms = stalled_ms or self._now_ms - (due_ms or 0)
+            yield Delay(cause, waited_ms, bound_of(self._state, queue), blocked.depth(queue))
+
+    def _of_lane(self, lane: Lane) -> Delay | None:
+        self.examined += 1
+        delay = None if lane.head is None else self._at_gates(lane.head.execution, lane)
+        return delay and delay._replace(jobs=lane.size)
+
+    def _at_gates(self, execution: Execution, lane: Lane) -> Delay | None:
+        """A lane stays offered until a claim comes, even if its limit has been paused since."""
+        waited_ms = self._now_ms - execution.due_ms
+        obstacles = self._state.limit_obstacles(execution, self._now_ms)
+        if obstacles or (lane.gate is not None and lane.gate.is_named):
+            return _of_limits(obstacles, waited_ms)
+        if lane.gate is not None and lane.gate is lane.key_gate:
+            places = self._settings(execution.job.queue).max_concurrency_per_key
+            return Delay(Cause.QUEUE_LIMIT, waited_ms, f"limit of {places} running per key")
+        return None  # it is offered, or its batch is still gathering
+
+    def _of_ready(
+        self, queue: str, needs: Needs, due_ms: int, noticeable_ms: int = NOTICEABLE_MS
+    ) -> Delay | None:
+        """Judge executions that only a claim, or a limit of their queue, keeps from running."""
+        waited_ms = self._now_ms - due_ms
+        at_limit = self._at_queue_limit(queue, waited_ms)
+        if waited_ms < noticeable_ms:
+            return at_limit
+        if queue not in self._workers:
+            self._workers[queue] = self._scheduler.rosters.by_profile(queue)
+        roster, workers = self._scheduler.rosters.in_effect(queue), self._workers[queue]
+        if (mismatch := roster.mismatch(needs, workers)) is None:
+            able = [one for profile in roster.able(needs, workers) for one in workers[profile]]
+            return at_limit or self._of_workers(queue, able, waited_ms)
+        # A scaler starts no workers for jobs that a limit stops.
+        if at_limit is not None and mismatch.reason in ("no_worker", "version"):
+            return at_limit
+        reason, task, detail = mismatch
+        if reason == "no_worker" and not task:  # one with a long lease may not be listed
+            return self._of_workers(queue, [], waited_ms)
+        if reason == "arguments":
+            detail = self._scheduler.declines.message_of(queue, task)
+        cause, subject = _MISMATCHES[reason]
+        return Delay(cause, waited_ms, subject.format(task=task, detail=detail).strip())
+
+    def _at_queue_limit(self, queue: str, waited_ms: int) -> Delay | None:
+        reasons = self._scheduler.limits.reasons(queue)
+        if "max_concurrency" in reasons:
+            limit = f"limit of {self._settings(queue).max_concurrency} running"
+            if stalled_ms := self._stalled_ms(queue, [], waited_ms):
+                return Delay(Cause.WORKERS_STALLED, stalled_ms, f"At its {limit}")
+            return Delay(Cause.QUEUE_LIMIT, waited_ms, limit)
+        return (
+            Delay(Cause.QUEUE_LIMIT, waited_ms, "rate limit") if "rate_limit" in reasons else None
+        )
+
+    def _of_workers(self, queue: str, able: list[Presence], waited_ms: int) -> Delay:
+        """Judge executions that these workers would take. One with a free slot keeps claiming."""
+        now_ms, counts = self._scheduler.workers.monotonic_ms(), self._state.queues[queue]
+        claims_ms = [now_ms - one.claimed_ms for one in able if one.claimed_ms is not None]
+        silent_ms = min([waited_ms, *claims_ms])
+        is_idle = not (counts.leased or self._scheduler.claims.waiters.depth(queue))
+        if is_idle and (silent_ms >= NOTICEABLE_MS or not able):
+            return Delay(Cause.NO_WORKER, silent_ms)
+        if stalled_ms := self._stalled_ms(queue, [one.worker for one in able], silent_ms):
+            return Delay(Cause.WORKERS_STALLED, stalled_ms, Cause.WORKERS_BUSY.text)
+        return Delay(Cause.WORKERS_BUSY, waited_ms)
+
+    def _stalled_ms(self, queue: str, workers: list[str], max_ms: int) -> int:
+        """Return for how long these workers (none: all) have started nothing; 0 if not for long."""
+        if max_ms < STALLED_MS or not self._finds_stalls:
+            return 0
+        starts = self._latest_starts.get(queue, {})
+        latest_ms = max((starts.get(name, 0) for name in workers or starts), default=0)
+        stalled_ms = min(self._now_ms - latest_ms, max_ms)
+        return stalled_ms if latest_ms and stalled_ms >= STALLED_MS else 0
+
+    @cached_property
+    def _latest_starts(self) -> dict[str, dict[str, int]]:
+        """The time of the newest lease, by queue and worker."""
+        found: dict[str, dict[str, int]] = {}
+        for execution in self._state.leased.values():
+            starts, attempt = found.setdefault(execution.job.queue, {}), execution.latest
+            starts[attempt.worker] = max(starts.get(attempt.worker, 0), attempt.claimed_ms)
+        self.examined += len(self._state.leased) // 10
+        return found
+
+    def _settings(self, queue: str) -> QueueSettings:
+        configured = self._state.configured.get(queue)
+        return DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
+
+    # Executions that are in no ready queue.
+
+    @cached_property
+    def _not_due(self) -> dict[str, list[Delay]]:
+        found: dict[str, list[Delay]] = {}
+        for listed in (self._state.durable.paused, self._scheduler.limits.gates.tickets):
+            for execution in islice(listed, 10 * MAX_EXAMINED):
+                found.setdefault(execution.job.queue, []).extend(
+                    self._of_pause_or_tickets(execution)
+                )
+        return found
+
+    def _of_pause_or_tickets(self, execution: Execution) -> Iterator[Delay]:
+        """A ticket is the place in line of a running task that acquires a named limit."""
+        table, now_ms = execution.table, self._now_ms
+        if table is not None and table.pause is not None:
+            yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
+        for ticket in self._scheduler.limits.gates.tickets.get(execution, {}).values():
+            yield _of_limits(self._obstacles(ticket.uses), now_ms - ticket.order[1])
+
+    def _obstacles(self, uses: Uses) -> Iterator[Obstacle]:
+        for use in uses:
+            if obstacle := self._state.limits.obstacle(use, self._now_ms):
+                yield obstacle
+            elif self._state.limits.lacks_memory(use):
+                yield Obstacle(use.limit, use.key, named_limits.TOO_MANY_KEYS)
+
+    @cached_property
+    def _failing_stores(self) -> dict[str, list[tuple[str, str, int]]]:
+        """By queue, each worker's store, its error, and for how long it has failed."""
+        workers, found = self._scheduler.workers, dict[str, list[tuple[str, str, int]]]()
+        for store, errors in workers.failing_stores().items():
+            for entry, error in errors.items():
+                failed_ms = workers.monotonic_ms() - entry.store_failed_ms
+                found.setdefault(entry.queue, []).append((store, error, failed_ms))
+        return {queue: sorted(each, key=lambda one: -one[2]) for queue, each in found.items()}
+
+
+def bound_of(state: StateMachine, queue: str) -> str:
+    """Name the bound that a full queue has reached."""
+    configured = state.configured.get(queue)
+    quota = 0 if configured is None else configured.settings.max_bytes
+    if quota and 2 * state.memory.of_queue(queue, state.queues.get(queue)).size >= quota:
+        return f"its quota of {quota:,} bytes"
+    return "its share of the memory budget"
+
+
+def _of_limits(obstacles: Iterable[Obstacle], waited_ms: int) -> Delay:
+    """A job that a pause stops is no backlog, even if another of its limits is busy."""
+    found = [Delay(Cause.NAMED_LIMIT, waited_ms)]
+    for limit, key, reason, _ in obstacles:
+        is_key_rate = key and reason == named_limits.RATE_LIMIT
+        if cause := Cause.KEY_AT_RATE if is_key_rate else _LIMIT_CAUSES.get(reason):
+            subject = "" if cause in (Cause.LIMIT_UNDECLARED, Cause.LIMIT_FULL) else key
+            found.append(Delay(cause, waited_ms, subject, 1, limit))
+    return min(found, key=lambda one: _RANKS[one.cause])
+
+
+def _merge(delays: Iterable[Delay]) -> list[Delay]:
+    """Join the delays of each cause and limit, and name the subjects that have waited longest."""
+    groups: dict[tuple[Cause, str, bool], list[Delay]] = {}
+    for delay in sorted(delays, key=lambda one: -one.waited_ms):
+        groups.setdefault((delay.cause, delay.limit, delay.is_stuck), []).append(delay)
+    merged = []
+    for group in groups.values():
+        subjects = dict.fromkeys(one.subject for one in group)
+        subject = ", ".join(islice(subjects, 1 if group[0].limit else _SUBJECTS_SHOWN))
+        merged.append(group[0]._replace(subject=subject, jobs=sum(one.jobs for one in group)))
+    return sorted(merged, key=lambda one: one.rank)

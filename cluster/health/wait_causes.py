@@ -1,0 +1,149 @@
+"""The one list of the reasons why jobs wait, and so of the ways to be stuck.
+
+`diagnosis` finds them. The views of queues and executions, the attention list, notifications and
+metrics only render what it finds. The alert rules take severities and remedies from the metrics.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from timeball.client.messages import Severity
+
+NOTICEABLE_MS = 1_000
+"""After a shorter wait, an execution may just be on its way to a worker."""
+_INTENDED = ("warning", 86_400_000, True)
+"""A wait that an operator has asked for raises no alarm until it has lasted for a day."""
+
+
+class Cause(enum.Enum):
+    """Why jobs wait. Where several apply, the earlier one is shown first."""
+
+    def __init__(
+        self,
+        text: str,
+        remedy: str,
+        severity: Severity | None = None,
+        stuck_after_ms: int = NOTICEABLE_MS,
+        is_intended: bool = False,
+    ) -> None:
+        self.text = text
+        """A sentence without its full stop. It may use `{subject}`, `{count}` and `{jobs}`."""
+        self.remedy = remedy
+        self.severity = severity
+        """That of being stuck for this cause. None for a backlog, which is never stuck."""
+        self.stuck_after_ms = stuck_after_ms
+        self.is_intended = is_intended
+
+    # Faults.
+    STORE_FAILING = (
+        "Workers cannot use the store {subject}",
+        "Restore the object store, or the workers' access to it",
+        "critical",
+    )
+    LIMIT_UNDECLARED = (
+        "{subject} is not declared",
+        "Start a worker of the app that declares the limit, or use `timeball limits set`",
+        "critical",
+    )
+    LIMIT_TOO_LOW = (
+        "{subject} allows less than the cost of {jobs}",
+        "Raise its rate with `timeball limits set`, or cancel the jobs",
+        "critical",
+    )
+    MISSING_VERSION = (
+        "No worker has the task {subject}",
+        "Start a worker of that version, or use `timeball versions move`",
+        "critical",
+    )
+    WORKERS_DRAINING = (
+        "No worker has the task {subject}",
+        "Start a worker of the current version, or use `timeball versions resume`",
+        "critical",
+    )
+    UNKNOWN_TASK = (
+        "No worker has the task {subject}",
+        "Start a worker that has the task in this queue, or cancel the jobs",
+        "critical",
+    )
+    MISSING_APP = (
+        "No worker has the task {subject}",
+        "Start a worker of that app; if it was renamed, give the new workers `--tag of-app:OLD`",
+        "critical",
+    )
+    UNKNOWN_ARGUMENTS = (
+        "No worker understands the arguments of {jobs} ({subject})",
+        "Deploy code that accepts the arguments, or cancel the jobs",
+        "critical",
+    )
+    MISSING_TAGS = (
+        "No worker has the tags {subject}",
+        "Start a worker with `--tag` for each required tag, or cancel the jobs",
+        "critical",
+    )
+    NO_WORKER = ("No worker is claiming", "Start a worker for this queue", "critical")
+    FULL_QUEUE_STALLED = (
+        "Its work fills {subject}, and none of it ends",
+        "Send what its started jobs wait for, cancel them, or raise the quota or the nodes' memory",
+        "critical",
+        30_000,
+    )
+    LIMIT_FULL = (
+        "{subject} has no memory for new keys",
+        "Give the nodes more memory, or give the limit a shorter period or fewer keys",
+        "critical",
+        60_000,
+    )
+    WORKERS_STALLED = (
+        "{subject}, and no job has started lately",
+        "Look for hanging jobs with `timeball workers running`, or add capacity",
+        "warning",
+        300_000,
+    )
+
+    # What an operator has asked for.
+    QUEUE_PAUSED = (
+        "The queue is paused",
+        "Resume it with `timeball queue resume`",
+        *_INTENDED,
+    )
+    LIMIT_PAUSED = (
+        "{subject} is paused",
+        "Resume it with `timeball limits resume`, or cancel the jobs",
+        *_INTENDED,
+    )
+    LIMIT_HELD = (
+        "{subject} is held",
+        "Wait for the end of the hold, or use `timeball limits resume`",
+        *_INTENDED,
+    )
+    KEY_AT_RATE = (
+        "{subject} is at its rate limit",
+        "Wait for the next period, or raise the key's rate with `timeball limits set`",
+        *_INTENDED,
+    )
+    JOB_PAUSED = (
+        "A pause stops {jobs} ({subject})",
+        "Use `timeball execution resume`, or cancel the jobs",
+        *_INTENDED,
+    )
+
+    # Backlogs.
+    QUEUE_FULL = (
+        "Its work fills {subject}, so {count} executions wait for others to end",
+        "To speed that up, raise the quota or the nodes' memory, or cancel executions",
+    )
+    QUEUE_LIMIT = ("At its {subject}", "To speed that up, use `timeball queue set`")
+    NAMED_LIMIT = (
+        "Named limits stop {count} of its due jobs",
+        "To speed that up, use `timeball limits set`",
+    )
+    WORKERS_BUSY = ("All workers are busy", "To speed that up, add workers")
+
+    @property
+    def label(self) -> str:
+        """Its name in the API and in metrics."""
+        return self.name.lower()
+
+
+STUCK_CAUSES = tuple(cause for cause in Cause if cause.severity is not None)

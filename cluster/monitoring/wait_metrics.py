@@ -1,0 +1,57 @@
+"""Metrics of why jobs wait, which only the leader has."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+
+from prometheus_client.core import Metric
+
+from timeball.cluster.health.wait_causes import STUCK_CAUSES
+from timeball.cluster.monitoring.families import gauge
+from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
+from timeball.cluster.services.node import Services
+
+_SLICE = 250
+"""The queues and groups of jobs that are judged per loop iteration."""
+
+
+async def wait_families(services: Services) -> list[Metric]:
+    """Judge every queue."""
+    if (diagnosis := services.diagnosis()) is None:
+        return []
+    stuck, backlog = defaultdict[tuple[str, str], float](float), defaultdict[str, float](float)
+    yielded_at = 0
+    for place, name in enumerate([*services.state.queue_names, *diagnosis.queues_without_jobs()]):
+        label = name if place < LABELLED_QUEUES else OTHER_QUEUES
+        backlog.setdefault(label, 0)
+        for delay in diagnosis.of_queue(name):
+            key, age_s = (label, delay.cause.label), delay.waited_ms / 1000
+            if delay.is_stuck:
+                stuck[key] = max(stuck[key], age_s)
+            elif delay.is_backlog:
+                backlog[label] = max(backlog[label], age_s)
+        if place + diagnosis.examined >= yielded_at + _SLICE:
+            yielded_at = place + diagnosis.examined
+            await asyncio.sleep(0)
+    return [
+        gauge(
+            "stuck_age_seconds",
+            "Longest wait of the jobs that are stuck, by cause, in seconds (leader only)",
+            stuck,
+            ("queue", "cause"),
+        ),
+        gauge(
+            "stuck_cause_info",
+            "1 for each way to be stuck, with its severity and remedy (leader only)",
+            {(cause.label, cause.severity, cause.remedy): 1 for cause in STUCK_CAUSES},
+            ("cause", "severity", "remedy"),
+        ),
+        gauge(
+            "backlog_age_seconds",
+            "Longest wait of the jobs that are neither stuck nor held back on purpose, in seconds "
+            "(leader only)",
+            backlog,
+            "queue",
+        ),
+    ]
