@@ -138,11 +138,12 @@ def mixed(
     steps: str,
     submits: str,
     max_bytes: int | None = None,
+    idle_share: float = 0.0,
     pause_s: float = 0.7,
     **shares: float,
 ) -> Scenario:
     """Mixed jobs with only these steps, ways to submit and options, on one node."""
-    mix = Mix(shares, steps.split(), submits.split(), [], max_bytes, pause_s=pause_s)
+    mix = Mix(shares, steps.split(), submits.split(), [], max_bytes, None, idle_share, pause_s)
     patches = [(workload, "draw_mix", lambda *_: mix), ENDS_AT_A_VIOLATION]
     return Scenario(seconds, patches=patches, mixed=True, nodes=1, skews_ms=[0])
 
@@ -235,7 +236,7 @@ LIMITED_STEPS = Scenario(
 REQUESTS = mixed(10, "serve restart", "send_or_start", pause_s=0.3)
 REPLACED_JOBS = mixed(4, "work", "replacement", pause_s=0.3)
 LATE_CHILDREN = mixed(4, "sleep", "workflow", deadline_ms=1)
-IDLE_PARENTS = mixed(1, "idle", "many", max_bytes=20_000)
+IDLE_PARENTS = mixed(1, "call", "many", max_bytes=20_000, idle_share=1)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 ENQUEUES = Scenario(

@@ -49,6 +49,8 @@ class Program(msgspec.Struct):
     steps: list[tuple[str, int]]
     """The kind of each step, and the seed of all that it draws."""
     depth: int
+    is_idle: bool
+    """It waits behind an event, where its worker cannot see that, so it keeps its lease."""
 
 
 def draw_uses(rng: random.Random) -> list[LimitUse]:
@@ -77,7 +79,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
     "requires": _one_of([TAG]),
     "tags": _one_of(["red"], ["red", "blue"]),
     "cleanup_timeout_ms": _one_of(1_000, 8_000),
-    "deadline_ms": _one_of(1_000, 1_000, 3_000, DAY_MS),
+    "deadline_ms": _one_of(250, 1_000, 3_000, DAY_MS),
     "limits": draw_uses,
     "pin": _one_of(APP),
     "batch": _one_of(Batch(BATCH_SIZE, 300)),
@@ -85,8 +87,8 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
 """A draw for each field of `NewJob`, except the payload and its task."""
 _RARER = {"batch", "schedule", "expires_at", "expires_after_ms", "debounce"}
 """Jobs with these options often make no durable call, so most jobs must not have them."""
-_COMMON = {"call", "idle", "many", "replay"}
-"""The steps, submits and actions that every run has, because they bring jobs together."""
+_COMMON = {"call": 10, "many": 3, "workflow": 1, "replay": 3}
+"""More weight for the steps, submits and actions that bring jobs together."""
 
 
 class Mix(NamedTuple):
@@ -101,15 +103,18 @@ class Mix(NamedTuple):
     max_bytes: int | None = None
     max_pending: int | None = None
     """The quotas of the first queue."""
+    idle_share: float = 0.0
     pause_s: float = 0.8
     """The mean time between two submits, and between two actions."""
 
     def program(self, rng: random.Random, depth: int) -> Program:
         kinds = rng.choices(self.steps, k=rng.randint(1, 3 - min(depth, MAX_DEPTH)))
         # Work that has begun has something to lose, so many programs first store a value.
-        first = rng.choice([[], ["work"], *[["store" if self.max_bytes else "charge"]] * 3])
+        first = rng.choice([[], ["work"], *[["charge"]] * 3])
         steps = [(kind, rng.getrandbits(30)) for kind in [*first, *kinds]]
-        return Program(rng.getrandbits(30), rng.choice(KEYS), steps, depth)
+        return Program(
+            rng.getrandbits(30), rng.choice(KEYS), steps, depth, rng.random() < self.idle_share
+        )
 
     def job_options(self, rng: random.Random, without: Iterable[str] = ()) -> dict[str, Any]:
         """Return options in any combination that the manual allows."""
@@ -131,8 +136,8 @@ def draw_mix(rng: random.Random, *tables: Iterable[str]) -> Mix:
     """Return the mix of a run, given the names of all steps, ways to submit and actions."""
     shares = {x: rng.choice([0, 0.1, 0.2, 0.4, 0.8]) / (3 if x in _RARER else 1) for x in OPTIONS}
     weighted = [
-        [x for x in names for _ in range(rng.choice([0, 0, 1, 1, 1, 8]) + 3 * (x in _COMMON))]
+        [x for x in names for _ in range(rng.choice([0, 0, 1, 1, 1, 8]) + _COMMON.get(x, 0))]
         for names in tables
     ]
-    quotas = rng.choice([None] * 4 + [8_000, 20_000, 40_000]), rng.choice([None] * 5 + [6])
-    return Mix(shares, *weighted, *quotas)
+    quotas = rng.choice([None] * 3 + [8_000, 20_000, 40_000]), rng.choice([None] * 5 + [6])
+    return Mix(shares, *weighted, *quotas, rng.choice([0.0, 0.2, 0.9]))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Coroutine
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -87,12 +88,13 @@ class Interpreter:
             for position, (kind, seed) in list(enumerate(steps))[start:]:
                 self._position = position
                 self._workload.reached(run.execution_id, position, kind)
-                await STEPS[kind](self, f"{kind} {seed}", random.Random(seed))
+                step = STEPS[kind](self, f"{kind} {seed}", random.Random(seed))
+                await (_behind_event(step) if self._program.is_idle else step)
             if self._has_served:
                 await self._close_inbox()
         except asyncio.CancelledError:
             if run.cleaning_up:
-                await run.checkpoint("clean up", _text, 10)
+                await run.checkpoint("clean up", _undo)
             raise
         for add, step in self._follow_ups:
             add(step)
@@ -103,14 +105,12 @@ class Interpreter:
     # --- work ----------------------------------------------------------------------------------
 
     async def step_charge(self, name: str, rng: random.Random) -> None:
-        async def charge() -> None:
+        async def charge() -> str:
             self._checker.charged(self._run.execution_id, name, self._run.checkpoint_key)
+            fills_quota = self._workload.mix.max_bytes and not self._position
+            return "." * (LARGE_BYTES if fills_quota else 10)
 
         await self._run.checkpoint(name, charge)
-
-    async def step_store(self, name: str, rng: random.Random) -> None:
-        is_first = "store" not in dict(self._program.steps[: self._position])
-        await self._run.checkpoint(name, _text, LARGE_BYTES if is_first else 10)
 
     async def step_work(self, name: str, rng: random.Random) -> None:
         self._run.progress(self._position)
@@ -222,24 +222,11 @@ class Interpreter:
 
         await asyncio.gather(*(call(number, rng.random()) for number in range(2)))
 
-    async def _any_wait(self, name: str, rng: random.Random) -> None:
-        kind = rng.choice(["call"] * 5 + ["ask", "wait_for", "receive", "acquire", "sleep"])
-        await STEPS[kind](self, f"{name} {kind}", rng)
-
-    async def step_idle(self, name: str, rng: random.Random) -> None:
-        """The worker cannot see a wait behind an event, so the job keeps its lease."""
-        done, branch = asyncio.Event(), asyncio.create_task(self._any_wait(name, rng))
-        branch.add_done_callback(lambda _: (branch.cancelled() or branch.exception(), done.set()))
-        try:
-            await done.wait()
-            await branch
-        finally:
-            branch.cancel()
-
     async def step_timeout(self, name: str, rng: random.Random) -> None:
+        kind = rng.choice(["call", "ask", "wait_for", "receive", "acquire", "sleep"])
         with suppress(BlockTimeout):
             async with self._run.timeout(name, 3 * IDLE):
-                await self._any_wait(name, rng)
+                await STEPS[kind](self, f"{name} {kind}", rng)
 
     async def step_first(self, name: str, rng: random.Random) -> None:
         run = self._run
@@ -259,8 +246,18 @@ class Interpreter:
             self._follow_ups.append((self._run.add_steps, Workflow(self._child(rng)[0]).steps))
 
 
-async def _text(size: int) -> str:
-    return "." * size
+async def _behind_event(step: Coroutine[Any, Any, None]) -> None:
+    done, branch = asyncio.Event(), asyncio.create_task(step)
+    branch.add_done_callback(lambda _: (branch.cancelled() or branch.exception(), done.set()))
+    try:
+        await done.wait()
+        await branch
+    finally:
+        branch.cancel()
+
+
+async def _undo() -> None:
+    await asyncio.sleep(0.05)
 
 
 STEPS = {name[5:]: step for name, step in vars(Interpreter).items() if name.startswith("step_")}
