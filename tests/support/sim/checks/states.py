@@ -83,6 +83,8 @@ def _has_missed_its_cleanup(execution: Execution) -> bool:
     table = execution.table
     if execution.state is not ExecutionState.CANCELLED or table is None or not table.checkpoints:
         return False
+    if not execution.token:  # a successor or a continuation has a table before it has run
+        return False
     is_warned_of = any("clean-up" in text for text in table.warnings)
     return execution.job.options.cleanup_timeout_ms > 0 and not (
         execution.cleans_up or is_warned_of

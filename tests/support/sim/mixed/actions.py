@@ -101,7 +101,7 @@ class Operator:
     async def submit_replacement(self) -> None:
         """Enqueue a job with a key, cancel it, and start the key's next job."""
         (created,) = await self._client.create_many([job := self._keyed_job()])
-        await asyncio.sleep(self._rng.choice([0, 0.1, 1]))
+        await asyncio.sleep(self._rng.choice([0, 0.05, 0.2]))
         if created.job_id:
             await self._client.cancel(created.job_id)
         await self.submit_send_or_start(job)

@@ -87,7 +87,7 @@ OPTIONS: dict[str, Callable[[random.Random], Any]] = {
 """A draw for each field of `NewJob`, except the payload and its task."""
 _RARER = {"batch", "schedule", "expires_at", "expires_after_ms", "debounce"}
 """Jobs with these options often make no durable call, so most jobs must not have them."""
-_COMMON = {"call": 10, "many": 3, "workflow": 1, "replay": 3}
+_COMMON = {"call": 10, "many": 3, "workflow": 1, "replacement": 1, "replay": 3}
 """More weight for the steps, submits and actions that bring jobs together."""
 
 
@@ -110,7 +110,7 @@ class Mix(NamedTuple):
     def program(self, rng: random.Random, depth: int) -> Program:
         kinds = rng.choices(self.steps, k=rng.randint(1, 3 - min(depth, MAX_DEPTH)))
         # Work that has begun has something to lose, so many programs first store a value.
-        first = rng.choice([[], ["work"], *[["charge"]] * 3])
+        first = rng.choice([["work"], ["work"], [], *[["charge"]] * 5])
         steps = [(kind, rng.getrandbits(30)) for kind in [*first, *kinds]]
         return Program(
             rng.getrandbits(30), rng.choice(KEYS), steps, depth, rng.random() < self.idle_share

@@ -121,6 +121,10 @@ class MixedWorkload:
                     self._begin(object(), partial(SUBMITS[rng.choice(mix.submits)], operator))
                 elif self.checker.runs and mix.actions:
                     self._act(operator)
+                if rng.random() < 0.2:
+                    self._begin_all(self._awaited_events())
+                if rng.random() < 0.05:
+                    self._retry_failures()
                 await asyncio.sleep(rng.expovariate(2 / mix.pause_s))
             self._retry_failures()
             if await self._drain():
@@ -154,6 +158,10 @@ class MixedWorkload:
 
         self.around.log("action", name := self.rng.choice(self.mix.actions))
         self._begin(object(), act)
+
+    def _begin_all(self, calls: Iterable[partial[Any]]) -> None:
+        for call in calls:
+            self._begin((call.func, call.args, *call.keywords.values()), call)
 
     def _begin(self, key: object, call: Callable[[], Awaitable[object]]) -> None:
         """Make a call in the background, unless one with this key is in flight."""
@@ -198,8 +206,7 @@ class MixedWorkload:
         around, checker = self.around, self.checker
         progress, since_s = -1, around.loop.time()
         while around.loop.time() - since_s < STALL_S:
-            for call in (*self._resumptions(), *self._awaited_events()):
-                self._begin((call.func, call.args, *call.keywords.values()), call)
+            self._begin_all([*self._resumptions(), *self._awaited_events()])
             if around.is_calm and not (self._calls or checker.has_work()):
                 return True
             if checker.progress != progress:
