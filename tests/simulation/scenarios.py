@@ -143,7 +143,9 @@ def mixed(
     **shares: float,
 ) -> Scenario:
     """Mixed jobs with only these steps, ways to submit and options, on one node."""
-    mix = Mix(shares, steps.split(), submits.split(), [], max_bytes, None, idle_share, pause_s)
+    mix = Mix(
+        shares, shares, steps.split(), submits.split(), [], max_bytes, None, idle_share, pause_s
+    )
     patches = [(workload, "draw_mix", lambda *_: mix), ENDS_AT_A_VIOLATION]
     return Scenario(seconds, patches=patches, mixed=True, nodes=1, skews_ms=[0])
 

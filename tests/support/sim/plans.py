@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from support.sim.faults import BYTES_PER_S, LEAP, Fault, draw_faults
+from support.sim.faults import BYTES_PER_S, LEADER, LEAP, QUIET_MS, Fault, draw_faults
 from support.sim.limits import DEFAULTS, Limits, draw_limits
 
 FEATURES = {
@@ -142,6 +142,10 @@ def plan(
     nodes, skews_ms, faults = draw_faults(
         seed, length_ms, only, changes="members" in on, leaps=leaps
     )
+    if not only and on - {"archive", "searches"} == {"mixed"}:
+        # Outages take much of a run. One node that only restarts gets through far more jobs.
+        nodes, skews_ms = 1, [0]
+        faults = [Fault(rng.randrange(QUIET_MS, length_ms), "kill", LEADER, "", 200)]
     most = 3 if cost < 12 else 2
     huge_values = "real_worker" in on and random.Random(f"{seed}/huge").random() < 0.1
     return Plan(

@@ -95,7 +95,8 @@ class Mix(NamedTuple):
     """How often one run draws each option, step, way to submit and action."""
 
     options: Mapping[str, float]
-    """The share of the jobs that have each."""
+    options_of_children: Mapping[str, float]
+    """The share of the jobs that have each option. Follow-ups count as children."""
     steps: list[str]
     submits: list[str]
     actions: list[str]
@@ -116,9 +117,12 @@ class Mix(NamedTuple):
             rng.getrandbits(30), rng.choice(KEYS), steps, depth, rng.random() < self.idle_share
         )
 
-    def job_options(self, rng: random.Random, without: Iterable[str] = ()) -> dict[str, Any]:
+    def job_options(
+        self, rng: random.Random, without: Iterable[str] = (), depth: int = 0
+    ) -> dict[str, Any]:
         """Return options in any combination that the manual allows."""
-        names = [name for name, share in self.options.items() if rng.random() < share]
+        shares = self.options_of_children if depth else self.options
+        names = [name for name, share in shares.items() if rng.random() < share]
         drawn = {name: OPTIONS[name](rng) for name in names if name not in without}
         if drawn.get("idempotency_key") in ENTITIES:
             drawn["idempotency"] = Idempotency(until="job_ends")
@@ -134,10 +138,13 @@ class Mix(NamedTuple):
 
 def draw_mix(rng: random.Random, *tables: Iterable[str]) -> Mix:
     """Return the mix of a run, given the names of all steps, ways to submit and actions."""
-    shares = {x: rng.choice([0, 0.1, 0.2, 0.4, 0.8]) / (3 if x in _RARER else 1) for x in OPTIONS}
+    shares = [
+        {x: rng.choice([0, 0.1, 0.2, 0.4, 0.8]) / (3 if x in _RARER else 1) for x in OPTIONS}
+        for _ in range(2)
+    ]
     weighted = [
         [x for x in names for _ in range(rng.choice([0, 0, 1, 1, 1, 8]) + _COMMON.get(x, 0))]
         for names in tables
     ]
     quotas = rng.choice([None] * 3 + [8_000, 20_000, 40_000]), rng.choice([None] * 5 + [6])
-    return Mix(shares, *weighted, *quotas, rng.choice([0.0, 0.2, 0.9]))
+    return Mix(*shares, *weighted, *quotas, rng.choice([0.0, 0.2, 0.9]))
