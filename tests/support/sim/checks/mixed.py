@@ -16,6 +16,7 @@ import msgspec
 from support.sim.checks.requests import RequestsChecker
 from support.sim.clients.base import MIXED_QUEUES, Environment
 from support.sim.mixed.draws import APP, BATCH_SIZE, ENTITIES, KEYS, LIMITS, Program
+from support.sim.mixed.programs import UNDO
 from timeball.client import ExecutionContext, messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import (
@@ -162,7 +163,8 @@ class MixedChecker:
         one, record = earlier.execution, self.around.history.records[earlier.id]
         has_failed = one.state is ExecutionState.DEAD or one.missed_deadline
         is_gone = record.facts is None or self.around.history.may_have_left_memory(record)
-        return not has_failed or is_gone or one.cleans_up
+        is_undone = one.table is not None and UNDO in one.table.checkpoints
+        return not has_failed or is_gone or is_undone
 
     def batch_called(self, jobs: Sequence[ExecutionContext], items: list[Program]) -> None:
         self.counts["batch calls of several jobs"] += len(items) > 1
@@ -290,6 +292,14 @@ class MixedChecker:
         for queue in MIXED_QUEUES:
             if queue in self.state.queues:
                 yield self.state.queues[queue].size, self.state.configured[queue].settings.max_bytes
+
+    def cluster_is_full(self) -> bool:
+        """A stalled queue advances only while half of the budget is free, and its share is usable."""
+        limits, memory = self.around.limits, self.state.memory
+        if len(self._unfinished) >= limits.max_pending * limits.queue_share_pct // 200:
+            return True
+        share = limits.max_state_bytes * min(limits.queue_share_pct, 50) // 100
+        return 0 < share < memory.used
 
     def is_below_quotas(self) -> bool:
         """Whether there is a quota of bytes, and no queue has reached its own."""

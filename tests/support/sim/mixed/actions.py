@@ -55,7 +55,7 @@ class Operator:
         return task._job_of_call((program,), task.options)
 
     def _steps(self, *without: str) -> Any:
-        drawn = [self._workload.draw(self._rng, (*OF_ONE_SUBMIT, *without)) for _ in range(2)]
+        drawn = [self._workload.draw(self._rng, (*OF_ONE_SUBMIT, *without), x) for x in (1, 0)]
         first, second = (task.step(program) for task, program in drawn)
         when = self._rng.choice(["success", "failure", "always"])
         return Workflow(second.labelled("next").after(first.labelled("root"), when=when)).steps

@@ -142,6 +142,7 @@ def draw_mix(rng: random.Random, *tables: Iterable[str]) -> Mix:
         {x: rng.choice([0, 0.1, 0.2, 0.4, 0.8]) / (3 if x in _RARER else 1) for x in OPTIONS}
         for _ in range(2)
     ]
+    shares[1]["deadline_ms"] += 0.15  # a child that misses it must also have a parent that does not
     weighted = [
         [x for x in names for _ in range(rng.choice([0, 0, 1, 1, 1, 8]) + _COMMON.get(x, 0))]
         for names in tables

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 SIGNAL, REQUEST = "signal", "request"
 """The names of the messages. The client sends a signal to each job that waits for one."""
+UNDO = "undo"
 IDLE = timedelta(milliseconds=400)
 LARGE_BYTES = 5_000
 OF_ONE_SUBMIT = ("idempotency_key", "debounce")
@@ -93,8 +94,8 @@ class Interpreter:
             if self._has_served:
                 await self._close_inbox()
         except asyncio.CancelledError:
-            if run.cleaning_up:
-                await run.checkpoint("clean up", _undo)
+            if run.cleaning_up and self._program.number % 2:
+                await run.checkpoint(UNDO, _undo)
             raise
         for add, step in self._follow_ups:
             add(step)

@@ -2,7 +2,7 @@
 
 Once the faults stop, the client causes all that a job may rightly wait for: it resumes what is
 paused, sends the awaited messages, and ends the delays of a day. It lifts no quota and no limit.
-Every job must then end.
+Every job must then end. Only if the whole cluster is full does it cancel jobs, as the manual advises.
 """
 
 from __future__ import annotations
@@ -211,6 +211,10 @@ class MixedWorkload:
                 return True
             if checker.progress != progress:
                 progress, since_s = checker.progress, around.loop.time()
+            elif around.loop.time() - since_s > STALL_S / 3 and checker.cluster_is_full():
+                checker.counts["stalls of a full cluster"] += 1
+                cancel = partial(self.client.cancel, force=True)
+                self._begin_all(partial(cancel, run.job_id) for run in checker.unfinished())
             await asyncio.sleep(0.4)
         return False
 
@@ -243,11 +247,20 @@ class MixedWorkload:
                 yield partial(client.resume_execution, run.id)
             if execution.due_ms > far_ms and not execution.suspended:
                 yield partial(client.update_job, run.job_id, schedule=messages.After(0))
+            if _backs_off_for_long(run, self.around.true_ms()):
+                yield partial(client.start_bulk, "run_now", queue=execution.job.queue)
             for wait in run.pending_waits():
                 if wait.message == SIGNAL and not wait.until_ms:
                     yield partial(client.send_message, run.id, SIGNAL)
                 elif wait.until_ms > far_ms:
                     yield partial(client.end_sleep, run.id, wait.name)
+
+
+def _backs_off_for_long(run: Tracked, now_ms: int) -> bool:
+    """The waits of follow-ups for room double, until they outlast the run."""
+    one = run.execution
+    is_snoozing = one.suspended and not one.table.waiting_for
+    return is_snoozing and one.latest.finished_ms + 5_000 < now_ms < one.due_ms
 
 
 class _Host(WorkerHost):
