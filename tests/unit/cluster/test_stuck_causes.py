@@ -34,8 +34,11 @@ from timeball.cluster.wire.ids import decode_execution_id
 
 pytestmark = pytest.mark.slow
 
-PANELS = json.loads(RULES.with_name("grafana-dashboard.json").read_text())["panels"]
-(PANEL,) = [one["targets"][0]["expr"] for one in PANELS if one["title"].startswith("Stuck")]
+
+def dashboard_query():
+    panels = json.loads(RULES.with_name("grafana-dashboard.json").read_text())["panels"]
+    (query,) = [one["targets"][0]["expr"] for one in panels if one["title"].startswith("Stuck")]
+    return query.replace("$job", "timeball").replace("$queue", QUEUE)
 
 
 @pytest.fixture
@@ -78,9 +81,8 @@ async def test_each_way_to_be_stuck_is_reported_everywhere(site, cause):
         await order.result(site.client, job.execution_id, wait_ms=1_000)
     label = {"cause": cause.label}
     alert = {"alertname": "TimeballQueueStuck", "severity": cause.severity, "remedy": cause.remedy}
-    panel = PANEL.replace("$job", "timeball").replace("$queue", QUEUE)
     await site.assert_queries(
-        {stuck.ALERTS: [alert | label], f"count by (cause) ({panel})": [label]}
+        {stuck.ALERTS: [alert | label], f"count by (cause) ({dashboard_query()})": [label]}
     )
 
 
