@@ -125,6 +125,7 @@ def _describe_wait(wait: Wait) -> str:
         "snooze": "snooze",
     }
     what = texts[wait.kind] if wait.limits is None else f"the limits of {wait.name!r}"
+    what = wait.title or what
     return f"{what} until {wait.until_at}" if wait.until_at else what
 
 

@@ -172,7 +172,7 @@ class _Check:
 def _escapes_new_code(job: FoundExecution, redeclared: Collection[str]) -> bool:
     """A running plain job ends on its worker, and a deploy replaces its schedules' next runs."""
     if job.state in ("leased", "running"):
-        return not job.checkpoints
+        return not (job.checkpoints or job.internal_records)
     return job.job_name in redeclared and not (job.attempts or job.due)
 
 

@@ -22,13 +22,12 @@ from timeball.client.durable.dry_replay import Replay, dry_replay, never_ending
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.methods.requests import RequestCall
 from timeball.client.durable.record.checkpoint_values import is_raised
-from timeball.client.durable.record.names import EXACT
-from timeball.client.durable.replay.interruptions import DEADLINE, EXPIRED
 from timeball.client.durable.replay.waits import MAX_STAY_MS
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
 from timeball.client.handlers.outcomes import failed, original_error
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.messages import Checkpoint, Delivery, Suspension
+from timeball.client.messages.internal_records import DEADLINE, EXACT, EXPIRED, is_internal
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import Task
 from timeball.client.transport import guards
@@ -78,7 +77,9 @@ class Replayer:
     async def check(self, task: Task[..., Any], delivery: Delivery, snoozes: bool) -> list[Verdict]:
         """Return what is wrong with the replay. A run that `snoozes` repeats its enqueues."""
         table = delivery.durable
-        if table is None or not (calls := [x for x in table.checkpoints if x.name[0] != "$"]):
+        if table is None or not (
+            calls := [x for x in table.checkpoints if not is_internal(x.name)]
+        ):
             return []  # it would start from the top
         seen = replace(table, checkpoints=seen_by(calls[-1], table.checkpoints))
         context = ExecutionContext(replace(delivery, durable=seen))
@@ -143,7 +144,9 @@ class Replayer:
         if calls[-1].name in made and (stored <= made or made <= stored):
             return None  # calls may be removed or reordered, or be added beside the last one
         missed = next(each.name for each in calls if each.name not in made)
-        if new := [x.name for x in replay.calls if x.name not in stored and x.name[0] != "$"]:
+        if new := [
+            x.name for x in replay.calls if x.name not in stored and not is_internal(x.name)
+        ]:
             return Verdict(
                 "error",
                 f"the new code calls {new[0]!r}, where the run has stored {missed!r}. If that is "

@@ -15,7 +15,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client.durable.direct_call import CallPlain, call_handler
-from timeball.client.durable.methods.acquisitions import RENEWAL
 from timeball.client.durable.record.calls import DurableCall, ReceiveCall
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.run import DurableRun
@@ -31,6 +30,7 @@ from timeball.client.messages import (
     CheckpointWrite,
     Suspension,
 )
+from timeball.client.messages.internal_records import CHANGE, RENEWAL, is_internal
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.transport.scopes import clock_of, current_loop
 
@@ -112,8 +112,8 @@ class _DryRun(DurableRun):
         await super().before_change(blocking)
         if not (self._decision.is_made or self._decision.has_ended):
             self._replay.new_changes += 1
-            wait = ReceiveCall("$change", Any, None)
-            wait.name = f"$change-{self._replay.new_changes}"
+            wait = ReceiveCall(CHANGE, Any, None)
+            wait.name = f"{CHANGE}{self._replay.new_changes}"
             await self._call_runner.perform(wait, blocking or current_loop() is None)
         raise Suspended("a dry replay changes nothing")
 
@@ -131,7 +131,7 @@ class _MemoryWriter:
             checkpoint = replace(checkpoint, acquisition=Acquisition((), item.token))
         elif item.name in self._stored:
             return CheckpointResult(item.execution_id, "duplicate", 200, self._stored[item.name])
-        elif not (item.kind == "value" and item.name.startswith("$")):
+        elif not (item.kind == "value" and is_internal(item.name)):
             checkpoint = never_ending(checkpoint)
         return CheckpointResult(item.execution_id, "accepted", 200, checkpoint)
 

@@ -32,7 +32,7 @@ from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.raised import Raised
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter, writer_over
-from timeball.client.durable.replay.interruptions import CANCELLED, Interruptions
+from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.time_limits import TimeLimit
 from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
 from timeball.client.errors import InvalidRequest
@@ -42,6 +42,7 @@ from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.handlers.user_line import user_line
 from timeball.client.messages import RESTART_CHECKPOINT, Suspension
+from timeball.client.messages.internal_records import CANCELLED
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
 
@@ -58,9 +59,11 @@ _REPORTING: ContextVar[Decision | None] = ContextVar("timeball_reporting", defau
 """Set for the hooks and middleware that handle a run's error, which may enqueue an alert."""
 
 
-def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
+def run_over(
+    perform: Callable[[Request], Any], began_s: float, context: ExecutionContext
+) -> DurableRun:
     """Return the run of a handler in a process, which writes over the pipe to its worker."""
-    return DurableRun(writer_over(perform), context)
+    return DurableRun(writer_over(perform)._replace(began_s=lambda _: began_s), context)
 
 
 class DurableRun:
@@ -284,6 +287,11 @@ class DurableRun:
         _REPORTING.set(self._decision)
         hides_it = isinstance(error, Exception | asyncio.CancelledError)
         return decided if hides_it and original_error(error) is not decided else error
+
+    def note_timer(self, timer: Any) -> None:
+        """Check a timer that the handler is setting."""
+        if (error := self._interruptions.error_if_moved(timer)) and not self._decision.is_made:
+            self._decision.fail(error)
 
     def fire(self, timer: Any, action: Callable[[], object]) -> None:
         """Run the callback of one of the handler's timers."""

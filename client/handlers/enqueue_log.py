@@ -25,6 +25,7 @@ from timeball.client.definitions.named_limits import name_and_key
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import CRASH_NOTE, INSIDE, UNCHECKED
 from timeball.client.messages import SMALL_VALUE_BYTES, ApiKeyCreated, Checkpoint
+from timeball.client.messages.internal_records import ENQUEUED
 from timeball.client.runtime.running import calling_execution
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import (
@@ -38,8 +39,6 @@ from timeball.client.values.hashes import (
 from timeball.client.values.record_defaults import earlier_forms, note_payload
 from timeball.client.values.value_types import encode_message
 
-ENQUEUED = "$enqueued-"
-"""Starts the name of a checkpoint whose value is a list of hashes with their results."""
 MAX_ENQUEUES = 10_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _MAX_RESULT_BYTES = 512 * 1024

@@ -23,6 +23,7 @@ import pickle
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
@@ -259,7 +260,7 @@ class _Child:
                     message.worker,
                     self.client,
                     None,
-                    durable=partial(self._durable, message.durable),
+                    durable=partial(self._durable, message.durable, time.monotonic()),
                 )
                 self._runs.put((message, context))
             elif isinstance(message, Interrupt):
@@ -267,8 +268,8 @@ class _Child:
             elif isinstance(message, ClientReply):
                 self._calls.replied(message)
 
-    def _durable(self, create: bytes, context: ExecutionContext) -> Durable:
-        durable: Durable = pickle.loads(create)(self._calls.perform, context)
+    def _durable(self, create: bytes, began_s: float, context: ExecutionContext) -> Durable:
+        durable: Durable = pickle.loads(create)(self._calls.perform, began_s, context)
         return durable
 
     def _send_progress(self) -> None:

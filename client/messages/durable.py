@@ -19,6 +19,12 @@ from timeball.client.messages.base import (
     Request,
     Token,
 )
+from timeball.client.messages.internal_records import CLEANUP_CHECKPOINT as CLEANUP_CHECKPOINT
+from timeball.client.messages.internal_records import CONTINUED_CHECKPOINT as CONTINUED_CHECKPOINT
+from timeball.client.messages.internal_records import DEADLINE
+from timeball.client.messages.internal_records import ENDED_PREFIX as ENDED_PREFIX
+from timeball.client.messages.internal_records import RESTART_CHECKPOINT as RESTART_CHECKPOINT
+from timeball.client.messages.internal_records import WATCH_CHECKPOINT as WATCH_CHECKPOINT
 from timeball.client.messages.jobs import JobCreated, NewJob
 from timeball.client.messages.named_limits import LimitUses
 from timeball.client.messages.options import MAX_TAG
@@ -31,14 +37,8 @@ MAX_CHECKPOINT_BYTES = 16 * 1024 * 1024
 """Maximum size of the checkpoints of one execution."""
 MAX_CHECKPOINT_NAME = 255
 """Maximum length of the name of a checkpoint or a message."""
-RESTART_CHECKPOINT = "$restart"
-"""The name of the checkpoint that holds the value of a restart."""
-CLEANUP_CHECKPOINT = "$cleanup"
-"""The name of the checkpoint that precedes those of a clean-up."""
-DEADLINE_PREFIX, ENDED_PREFIX = "$deadline-", "$ended-"
-"""Before `time_limit_key`: a limit's end, and what replaces it if its block finishes in time."""
-CONTINUED_CHECKPOINT = "$continued"
-"""The name of a continuation's first checkpoint. Its value has the original's id as "from"."""
+DEADLINE_PREFIX = DEADLINE
+"""Before `time_limit_key`: a limit's end."""
 INTERRUPTED = "$cancelled"
 """The error type of the checkpoints that were pending when their execution was cancelled."""
 
@@ -58,8 +58,6 @@ RANDOM_ID_PREFIX = "random:"
 """Starts a message id that a client has made up, and repeats only in its own retries."""
 
 
-WATCH_CHECKPOINT = "$watch"
-"""The name of a write that has a `watch`."""
 MAX_WATCHED = 1_000
 ActivityName = Literal["active", "idle", "returning"]
 
@@ -198,6 +196,8 @@ class Durable(Answer, frozen=True):
     """With `cancelled`: the time that is left for the replay and the clean-up."""
     overdue: bool = False
     """With `cancelled`: the job has missed its deadline."""
+    arrivals_ms: dict[str, list[int]] | None = None
+    """If it has a time limit: when its unread messages arrived, by name and in their order."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):
@@ -348,6 +348,10 @@ class CheckpointView(Answer, frozen=True, kw_only=True):
     """Set for the sleep of an acquisition: those of its limits that the caller may see."""
     awaited: bool = False
     """`child_id` is a job for which the execution only waits, and which it does not own."""
+    title: str = ""
+    """Its name, or an internal record in words. Empty for a record that only a replay needs."""
+    shown_kind: str = ""
+    """`kind`, or a more exact word such as "acquire" or "timeout". For display only."""
 
 
 class CheckpointList(Answer, frozen=True, kw_only=True):

@@ -100,6 +100,8 @@ class Wait(Answer, frozen=True, kw_only=True):
     """The execution id of a call's child."""
     limits: LimitUses | None = None
     """Set for the sleep of an acquisition: those of its limits that the caller may see."""
+    title: str = ""
+    """What it waits for in words, if `name` or `message` is an internal one."""
 
 
 class ExecutionView(Answer, frozen=True):
@@ -135,7 +137,11 @@ class ExecutionView(Answer, frozen=True):
     """Up to 20 waits, the earliest first. Set while it is suspended, in the state `scheduled`, and
     while it is leased but only waits."""
     checkpoints: int = 0
-    """How many checkpoints it has."""
+    """How many steps its task has stored."""
+    internal_records: int = 0
+    """How many records Timeball has stored beside them. Their names start with "$"."""
+    continued_from: str | None = None
+    """The ended execution whose checkpoints it began with."""
     unread_messages: int = 0
     parent_id: str | None = None
     """The execution that called this one."""

@@ -8,11 +8,9 @@ from msgspec import Meta
 
 from timeball.client.messages.base import Answer, ExecutionStateName, Request
 from timeball.client.messages.executions import ResultTypes
+from timeball.client.messages.internal_records import CLOSE_MESSAGE as CLOSE_MESSAGE
+from timeball.client.messages.internal_records import REPLY_MESSAGE as REPLY_MESSAGE
 
-CLOSE_MESSAGE = "$close"
-"""A receive of this closes the inbox unless a message is unread. Its value is whether it has."""
-REPLY_MESSAGE = "$reply/"
-"""A receive of this, followed by `EXECUTION_ID/MESSAGE_ID`, waits for that request's outcome."""
 MAX_REPLY_ERROR_CHARS = 2_000
 
 MessageId = Annotated[str, Meta(min_length=1, max_length=64)]

@@ -7,12 +7,11 @@ from typing import Annotated, Any
 from msgspec import Meta, field
 
 from timeball.client.messages.base import MAX_BATCH, Answer, ExecutionStateName, Request
+from timeball.client.messages.internal_records import STREAMS_CHECKPOINT as STREAMS_CHECKPOINT
 
 MAX_STREAM_ITEMS = 100_000
 MAX_STREAM_BYTES = 8 * 1024 * 1024
 """These two limit the streams of one execution together."""
-STREAMS_CHECKPOINT = "$streams"
-"""The name of a write that appends to streams."""
 STREAM_END = "now"
 """As the position of a reader: start after the items that exist."""
 STREAM_NAME = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}"

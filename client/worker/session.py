@@ -94,6 +94,7 @@ class Session:
         writer = writer_of(target)._replace(
             may_stay=self._may_stay,
             task_of=self._task_of,
+            began_s=self._began_s,
             clock=clock_of(self.loop),
             is_in_order=self._checkpoints.is_in_order,
         )
@@ -184,6 +185,10 @@ class Session:
     def _task_of(self, context: ExecutionContext) -> asyncio.Task[None] | None:
         lease = self._keeper.leases.get(context.token)
         return None if lease is None or context in HANDLER_THREADS else lease.task
+
+    def _began_s(self, context: ExecutionContext) -> float | None:
+        lease = self._keeper.leases.get(context.token)
+        return None if lease is None else lease.began_s
 
     def _handover_of(self, token: int) -> Handover:
         if (lease := self._keeper.leases.get(token)) is not None and lease.paused_ms is not None:

@@ -10,7 +10,10 @@ run has shown to be possible:
     pause       for two seconds, through the cluster, at a tenth of the places of a crash
     late        each message arrives only after its `receive`, which therefore suspends
     sleep       after the last step, so that all of the program is replayed
+    deploy      once a checkpoint is stored, its type or kind changes, or its item in a loop; the
+                new code catches the error and falls back, and is rolled back after one attempt
 
+A changed call gets no value. Its attempt fails with its line, and begins no effect after it.
 A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
 A third of the worlds call `patched` before each step, and another third from their second run on.
@@ -33,6 +36,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
@@ -52,7 +56,7 @@ from support.tasks.replay_programs import (
     child,
     random_program,
 )
-from timeball.client import Retry, Worker, current_execution, task
+from timeball.client import NonRetryable, Retry, Worker, current_execution, task
 from timeball.client.messages import ENDED
 from timeball.client.testing import VirtualCluster
 
@@ -66,6 +70,7 @@ PAUSE_S = 2
 ASKED = ("request", "first request")
 RECEIVING = (*ASKED, "receive", "first message")
 CHANGING = ("changing loop", "named loop")
+USER_LINE = r".*test_replay\.py:\d+: "
 WORLDS: list[InterruptedWorld] = []
 
 
@@ -116,6 +121,9 @@ class InterruptedWorld(World):
         self._final_answers: dict[str, bool] = {}
         """Those before the steps that are stored. A step of the old code counts as False."""
         self.wrong_answers: list[str] = []
+        self._changed_in: int | None = None
+        """The token of the lease that has made the changed call."""
+        self.broken_rules: list[str] = []
         self.number = len(WORLDS)
         WORLDS.append(self)
 
@@ -179,6 +187,37 @@ class InterruptedWorld(World):
         if answer != self._final_answers.get(place, answer if is_open else True):
             self.wrong_answers.append(f"patched({place!r}) was {answer} in run {self._runs}")
 
+    async def checkpoint(self, run, name: str, function, *args) -> str:
+        effect = args[0]
+        self.visits["deploy", effect] = 1
+        is_due = self.fault == Fault("deploy", effect) and effect in self._stored
+        if not is_due or self._changed_in or run.suspending:
+            return await run.checkpoint(name, function, *args)
+        changes = [
+            lambda: _with_another_type(run, name),
+            lambda: run.receive(name),
+        ]
+        if any(x[:2] == ("fixed loop", name) for x in self.program.walk()) and "ann" not in effect:
+            changes += [lambda: run.checkpoint(name, function, "other item", False)] * 2
+        rng = random.Random(f"{self.seed} {effect}")
+        with suppress(Exception):
+            self.broken_rules.append(f"the changed {name} got {await rng.choice(changes)()!r}")
+        self._changed_in = run.token
+        for fallback in rng.sample(FALLBACKS, len(FALLBACKS)):
+            with suppress(Exception):
+                await fallback(self, run)
+        if rng.random() < 0.5:
+            raise NonRetryable("it gives up")
+        return effect
+
+    def problems_of_deploy(self, execution) -> list[str]:
+        failures = [x for x in execution.attempts if x.token == self._changed_in]
+        return self.broken_rules + [
+            f"the changed attempt ended with {each.outcome} {each.error_type}: {each.message}"
+            for each in failures
+            if each.error_type != "CheckpointMismatch" or not re.match(USER_LINE, each.message)
+        ]
+
     def began(self, effect: str) -> None:
         self._begun.setdefault(effect, set(self._enqueued))
 
@@ -235,6 +274,23 @@ async def _count(world: int, effect: str) -> None:
     WORLDS[world].effects[effect] += 1
 
 
+async def _with_another_type(run, name: str) -> int:
+    with run.unchecked():  # or the other function would cause a warning too
+        return await run.checkpoint(name, int)
+
+
+async def _write_fallback(_world: InterruptedWorld, run) -> None:
+    run.write(STREAM, "fallback")
+
+
+FALLBACKS = [
+    lambda world, run: run.checkpoint("fallback", _count, world.number, "fallback"),
+    lambda world, _: world.enqueue("fallback"),
+    lambda world, _: world.send("fallback"),
+    _write_fallback,
+]
+
+
 @task
 async def echo(world: int) -> None:
     run = current_execution()
@@ -251,7 +307,7 @@ async def interpret(number: int) -> dict[str, object]:
     await interpreter.perform(world.program)
     world.point("end")
     await asyncio.sleep(0)  # a crash takes effect here
-    if world.fault == Fault("sleep"):
+    if world.fault and world.fault.kind in ("sleep", "deploy"):
         await run.sleep("end", timedelta(seconds=4))
     return interpreter.seen
 
@@ -363,7 +419,9 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         execution = await client.execution(job.execution_id)
         items = [x async for x in job.stream(STREAM, follow=False)] if execution.streams else []
         unread = [each async for each in client.unread_messages(job.execution_id)]
-        problems = problems_of(world, execution, items, unread)
+        problems = world.problems_of_deploy(execution) + problems_of(
+            world, execution, items, unread
+        )
         if problems := problems or await problems_of_replies(world, execution):
             text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
             found.setdefault(world.seed, text)

@@ -28,6 +28,7 @@ from timeball.client.messages import (
     StreamEntry,
     split_result,
 )
+from timeball.client.messages.internal_records import is_internal
 from timeball.client.runtime.logs import printable
 
 _MAX_ROWS = 100
@@ -45,8 +46,9 @@ class Stored(NamedTuple):
 async def read_stored(client: Client, view: ExecutionView, **read_options: Any) -> Stored:
     """Read what a durable task has stored. Other executions need no request."""
     options = {"execution_id": view.execution_id, "page_size": MAX_BATCH, **read_options}
+    has_any = view.checkpoints or view.internal_records
     return Stored(
-        [one async for one in client.checkpoints(**options)] if view.checkpoints else [],
+        [one async for one in client.checkpoints(**options)] if has_any else [],
         [one async for one in client.unread_messages(**options)] if view.unread_messages else [],
     )
 
@@ -54,14 +56,21 @@ async def read_stored(client: Client, view: ExecutionView, **read_options: Any) 
 def format_stored(stored: Stored) -> list[str]:
     """Render a table of checkpoints and one of unread messages, where there are any."""
     tables: list[str] = []
-    if stored.checkpoints:
+    if shown := [one for one in stored.checkpoints if one.title or not is_internal(one.name)]:
         headings = ["checkpoint", "kind", "status", "created", "finished", "value"]
         rows = [
-            (one.name, one.kind, one.status, one.created_at, one.finished_at, _outcome(one))
-            for one in stored.checkpoints[-_MAX_ROWS:]
+            (
+                one.title or one.name,
+                one.shown_kind or one.kind,
+                one.status,
+                one.created_at,
+                one.finished_at,
+                _outcome(one),
+            )
+            for one in shown[-_MAX_ROWS:]
         ]
         table = output.table(headings, rows, optional=("created", "kind"))
-        tables.append(table + _omitted(len(stored.checkpoints), "earlier checkpoints"))
+        tables.append(table + _omitted(len(shown), "earlier checkpoints"))
     if stored.messages:
         unread = [
             (one.name, one.message_id, one.sent_at, _short(one.value))
@@ -81,8 +90,12 @@ def _outcome(checkpoint: CheckpointView) -> str:
     parts = [f"{noun} {checkpoint.child_id}"] if checkpoint.child_id else []
     if error := checkpoint.error:
         parts += [error.state, error.error_type or error.reason, error.message]
+    elif checkpoint.limits:
+        parts.append(", ".join(f"{use.cost} of {use.name}" for use in checkpoint.limits))
+    elif isinstance(value := checkpoint.value, dict) and "$raised" in value:
+        parts += [f"raised {value['$raised']}", str(value.get("message", ""))[:_MAX_VALUE_CHARS]]
     elif checkpoint.status == "done" and checkpoint.kind != "sleep":
-        parts.append(_short(checkpoint.value))
+        parts.append("" if checkpoint.shown_kind in ("patched", "cancel") else _short(value))
     elif checkpoint.until_at:
         parts.append(f"until {checkpoint.until_at}")
     return ": ".join(filter(None, parts))

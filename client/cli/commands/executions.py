@@ -152,6 +152,7 @@ def _format_details(view: ExecutionView, payload: Any, reason: WaitReason | None
         ("pause reason", view.paused and view.paused.reason),
         ("pinned to", view.pinned_to),
         ("called by", view.parent_id),
+        ("continues", view.continued_from),
         ("cleans up until", view.cleanup_until_at),
         ("progress", running_progress(view)),
         ("reason", view.reason),

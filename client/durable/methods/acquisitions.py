@@ -29,16 +29,14 @@ from timeball.client.durable.record.calls import DurableCall, Fields
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
-from timeball.client.durable.replay.interruptions import CANCELLED
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Durable
 from timeball.client.handlers.limit_methods import Acquired, SyncAcquired
 from timeball.client.messages import Checkpoint, LimitUse, digest_of
+from timeball.client.messages.internal_records import CANCELLED, RENEWAL, is_internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.named_limits import limits_of_call
-
-RENEWAL = "$renewal-"
 
 _LATEST: ContextVar[DurableCall | None] = ContextVar("timeball_acquired", default=None)
 """The latest acquisition of a branch, or of the one that has started it."""
@@ -100,8 +98,8 @@ class Acquisitions:
         self._table = table
         self._share = partial(_Share, context, decision, table, waits)
         stored = table.stored.copy()
-        self._delivered = [name for name in stored if name[0] != "$"]
-        steps = (x for x in reversed(stored) if x[0] != "$" or x.startswith(CANCELLED))
+        self._delivered = [name for name in stored if not is_internal(name)]
+        steps = (x for x in reversed(stored) if not is_internal(x) or x.startswith(CANCELLED))
         self._last = next(steps, "")
         self._cancelled = {y for x in stored if x.startswith(CANCELLED) for y in stored[x].value}
         self._unused: set[DurableCall] = set()
@@ -191,7 +189,9 @@ class Acquisitions:
         """Whether an earlier run has come past this place, and so has held the limit."""
         if INSIDE.get() is not None or all(name in self._made for name in self._delivered):
             return False
-        return sum(name[0] != "$" for name in list(self._table.stored)) <= len(self._delivered)
+        return sum(not is_internal(name) for name in list(self._table.stored)) <= len(
+            self._delivered
+        )
 
 
 class _Share:

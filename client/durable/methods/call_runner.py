@@ -54,6 +54,7 @@ from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED, Durable
 from timeball.client.messages import Checkpoint, digest_of
+from timeball.client.messages.internal_records import FIRST, is_internal
 from timeball.client.tasks.schedules import django_transactions
 from timeball.client.transport.scopes import current_loop
 
@@ -147,7 +148,7 @@ class CallRunner:
             self._decision.fail(f"{call.name!r} waits for a message, but the inbox is closed")
         if isinstance(call, CloseCall):
             for other in map(self._table.stored.get, list(self._interruptions.unfinished)):
-                if other is not None and other.kind == "receive" and other.message[0] != "$":
+                if other is not None and other.kind == "receive" and not is_internal(other.message):
                     self._decision.fail(
                         f"close_inbox is called while {other.name!r} waits; cancel that first"
                     )
@@ -233,6 +234,9 @@ class CallRunner:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
             interruptions.warn_if_started_over(calls[0].name, timers)
             self.time_limits.note_call(calls[0], task)
+            may_receive = table.arrivals_ms and not self.cleanup.is_due
+            if may_receive and (receive := self.time_limits.receive_in_time(calls, timers)):
+                await self._settle([receive], task, may_stay=False)
             await self.time_limits.raise_if_late(calls, task)
             if task is not None and interruptions.is_held(calls, timers):
                 await self._waits.hold(calls, task)
@@ -442,7 +446,7 @@ async def _go_on(_calls: Sequence[DurableCall], _blocking: bool) -> None:
 
 
 def _winner_marker(call: DurableCall) -> str:
-    return f"$first-{digest_of(call.name)}"
+    return f"{FIRST}{digest_of(call.name)}"
 
 
 def _is_error(stored: Checkpoint) -> bool:

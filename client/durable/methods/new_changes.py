@@ -13,6 +13,7 @@ import asyncio
 from timeball.client.durable.replay.cleanup import CleanupPoint
 from timeball.client.durable.replay.time_limits import TimeLimits
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages.internal_records import CHANGE
 from timeball.client.transport.scopes import current_loop
 
 _CHECK_S, _MAX_CHECKS = 0.05, 100
@@ -36,7 +37,7 @@ async def stop_if_unreached(
         elif is_cancelled and not cleanup.unmade:
             if task is None:
                 cleanup.raise_now(is_thread)
-            await time_limits.waits.until_cancelled("$change", task, cleanup)
+            await time_limits.waits.until_cancelled(CHANGE, task, cleanup)
         elif task is not None:
             await asyncio.sleep(_CHECK_S)
     context.warn(

@@ -20,15 +20,14 @@ from contextvars import ContextVar
 
 from timeball.client.durable.observed.branches import Task, current_branch, is_alone, root_of
 from timeball.client.durable.record.calls import DurableCall
-from timeball.client.durable.record.names import TRIED, UsedNames
-from timeball.client.durable.record.raised import MARKER
-from timeball.client.durable.record.table import PATCH, CheckpointTable
+from timeball.client.durable.record.names import UsedNames
+from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import calls_behind
 from timeball.client.durable.replay.time_limits import TimeLimits
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.enqueue_log import ENQUEUED
 from timeball.client.messages import Checkpoint, digest_of
+from timeball.client.messages.internal_records import ENQUEUED, FAILED, PATCH, TRIED
 from timeball.client.transport.scopes import current_loop
 
 _CHECK_S, _CATCH_UP_S = 0.005, 5.0
@@ -200,7 +199,7 @@ def _is_only_branch() -> bool:
 
 def _calls_of(stored: Checkpoint) -> list[str]:
     """A call that has raised was made too."""
-    return [stored.value] if stored.name.startswith((TRIED, MARKER)) else calls_behind(stored)
+    return [stored.value] if stored.name.startswith((TRIED, FAILED)) else calls_behind(stored)
 
 
 def _fact_of(name: str, number: int) -> str:

@@ -40,6 +40,7 @@ from timeball.client.messages import (
     clip,
     digest_of,
 )
+from timeball.client.messages.internal_records import REJECTED
 from timeball.client.outbox.destination import reading_client
 from timeball.client.tasks.replies import ReplyTimeout, RequestFailed, reply_of
 from timeball.client.values.hashes import hash_of
@@ -47,7 +48,6 @@ from timeball.client.values.value_types import encode_message
 
 WRONG_TYPE = "InvalidRequest"
 """The error type with which a request is rejected whose value does not fit."""
-_REJECTED = "$rejected-"
 
 
 def _error(context: ExecutionContext, error_type: str, text: str) -> ReplyError:
@@ -100,7 +100,7 @@ class RequestCall(ReceiveCall):
 
     def is_rejected(self, table: CheckpointTable) -> bool:
         """Whether a stored fact has rejected this call's request."""
-        return _REJECTED + digest_of(self.name) in table.stored
+        return REJECTED + digest_of(self.name) in table.stored
 
     def queue_rejection(self, table: CheckpointTable) -> bool:
         """Queue the rejection of a request that does not fit. Return whether there is one."""
@@ -116,7 +116,7 @@ class RequestCall(ReceiveCall):
             if any(x.message_id == stored.message_id for x in others):
                 return False  # earlier code has replied to it, so the fault is not the asker's
             error = _error(self._context, WRONG_TYPE, str(mismatch))
-            name = _REJECTED + digest_of(self.name)
+            name = REJECTED + digest_of(self.name)
             table.add_fact(name, "value", reply_to=stored.message_id, error=error)
             return True
         return False

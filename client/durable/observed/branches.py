@@ -54,9 +54,9 @@ class HandlerTimer:
         self._args = args
         self.handle: asyncio.Handle | None = None
         self.name = ""
-        if (timers := TIMERS.get(task)) is None:
-            timers = TIMERS[task] = WeakKeyDictionary()
-        timers[self] = next(TICKS)
+        if self._context.durable is not None:
+            self._context.durable.note_timer(self)
+        TIMERS.setdefault(task, WeakKeyDictionary())[self] = next(TICKS)
 
     @property
     def is_live(self) -> bool:

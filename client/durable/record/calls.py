@@ -34,8 +34,10 @@ from timeball.client.durable.record.checkpoint_values import (
     encode_value,
     return_type,
     value_type,
+    whole_return_type,
 )
 from timeball.client.durable.record.handles import has_handles, with_handles, without_handles
+from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
 from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
@@ -50,6 +52,7 @@ from timeball.client.messages import (
     digest_of,
     split_result,
 )
+from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SKIP
 from timeball.client.runtime import django_project
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
@@ -151,7 +154,8 @@ class ValueCall(DurableCall):
                 f"checkpoint({name!r}, function, *args) instead of calling the function"
             )
         self._function, self._args, self._kwargs = function, args, kwargs
-        self._type = _checked(return_type, function, f"checkpoint {name!r}")
+        find_type = whole_return_type if kwargs.get("stream") is True else return_type
+        self._type = _checked(find_type, function, f"checkpoint {name!r}")
 
     def find_inputs(self) -> Sequence[Any]:
         name, arguments = inputs_of_call(self._function, self._args, self._kwargs)
@@ -187,7 +191,7 @@ class ValueCall(DurableCall):
         try:
             if has_handles(value):
                 return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
-            return {"value": encode_value(self._type, value)}
+            return {"value": encode_returned(self._type, value)}
         except ValueError as error:
             needs_type = self._type.kind is Any and "annotat" in str(error)
             hint = ", as the function's return type" if needs_type else ""
@@ -200,7 +204,7 @@ class ValueCall(DurableCall):
         try:
             if isinstance(stored.value, dict) and HANDLES_KEY in stored.value:
                 return with_handles(decode_value(ANY, stored.value[HANDLES_KEY]), self._function)
-            return decode_value(self._type, stored.value)
+            return decode_returned(self._type, stored.value)
         except ValueError as error:
             raise self.mismatch(f"its value is not of the function's type ({error})") from None
 
@@ -236,13 +240,15 @@ class DeadlineCall(DurableCall):
         self._fields = _end_of(duration, "timeout_ms", f"timeout {name!r}")
 
     def poll(self) -> Fields:
-        return {"message": "$deadline", **self._fields}
+        return {"message": DEADLINE_MESSAGE, **self._fields}
 
 
 class ReceiveCall(DurableCall):
     """`receive`."""
 
     kind = "receive"
+    arrived_ms = 0
+    """Set if it is made after a time limit's deadline, for a message that had arrived in time."""
 
     def __init__(self, name: str, annotation: Any, timeout_ms: Duration | None) -> None:
         super().__init__(name)
@@ -250,6 +256,8 @@ class ReceiveCall(DurableCall):
         self._timeout_ms = None if timeout_ms is None else _delay_ms(timeout_ms, "timeout_ms")
 
     def poll(self) -> Fields:
+        if self.arrived_ms:  # as its deadline, that time becomes the checkpoint's `end_ms`
+            return {"message": self.given_name, "until_ms": self.arrived_ms}
         return {"message": self.given_name, "timeout_ms": self._timeout_ms}
 
     def result(self, stored: Checkpoint) -> Any:
@@ -269,13 +277,14 @@ class ReceiveCall(DurableCall):
     def skip_request(self) -> ReceiveCall:
         """Return the receive through which an operator skips this one's message."""
         request = ReceiveCall(f"skip-{digest_of(self.name)}", Any, None)
-        request.name = f"${request.given_name}"
+        request.name = SKIP + digest_of(self.name)
         return request
 
     def next_message(self) -> ReceiveCall:
         """Return the receive that replaces this one once its message is skipped."""
         call = copy.copy(self)
-        call.name = f"$next-{digest_of(self.name)}"
+        call.arrived_ms = 0
+        call.name = f"{NEXT}{digest_of(self.name)}"
         return call
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import operator
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from types import FunctionType
+from types import FunctionType, NoneType
 from typing import Any, Literal, get_args, get_origin
 from weakref import WeakKeyDictionary
 
@@ -19,7 +20,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.tasks.definition import Task
-from timeball.client.values.annotations import resolve, signature_of
+from timeball.client.values.annotations import members, resolve, signature_of
 from timeball.client.values.plain import to_builtins
 from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import is_storable
@@ -50,21 +51,46 @@ def return_type(function: Any) -> ValueType:
     """Return the type of what a callable gives once it is awaited. Raises like `value_type`."""
     if type(function) is FunctionType and (known := _returned.get(function)) is not None:
         return known
-    while isinstance(function, functools.partial | Task):
-        function = function.function if isinstance(function, Task) else function.func
-    if isinstance(function, type):
-        return value_type(function)
-    if not inspect.isroutine(function) and not hasattr(function, "__wrapped__"):
-        function = type(function).__call__
-    function = getattr(function, "__func__", function)
-    if not inspect.isfunction(function):
-        return value_type(_return_annotation(function))
+    if not inspect.isfunction(function := _annotated(function)):
+        return _without_streams(_return_annotation(function))
     if (kind := _returned.get(function)) is None:
-        kind = _returned[function] = value_type(_return_annotation(function))
+        kind = _returned[function] = _without_streams(_return_annotation(function))
     return kind
 
 
+def whole_return_type(function: Any) -> ValueType:
+    """Like `return_type`, for a call that asks for a stream: one that may get it is refused."""
+    return value_type(_return_annotation(_annotated(function)))
+
+
+def _annotated(function: Any) -> Any:
+    while isinstance(function, functools.partial | Task):
+        function = function.function if isinstance(function, Task) else function.func
+    if isinstance(function, type):
+        return function
+    if not inspect.isroutine(function) and not hasattr(function, "__wrapped__"):
+        function = type(function).__call__
+    return getattr(function, "__func__", function)
+
+
+def _without_streams(annotation: Any) -> ValueType:
+    """The methods of SDKs return `Answer | Stream[Part]`, of which only the first can be stored."""
+    try:
+        return value_type(annotation)
+    except TypeError:
+        others = [x for x in members(annotation) if not _is_stream(get_origin(x) or x)]
+        if others in ([], [NoneType], members(annotation)):
+            raise
+    return value_type(functools.reduce(operator.or_, others))
+
+
+def _is_stream(kind: Any) -> bool:
+    return hasattr(kind, "__next__") or hasattr(kind, "__anext__")
+
+
 def _return_annotation(function: Callable[..., Any]) -> Any:
+    if isinstance(function, type):
+        return function
     annotation = inspect.Signature.empty
     with suppress(ValueError):  # some built-in functions have no signature
         annotation = signature_of(function).return_annotation

@@ -18,8 +18,8 @@ from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
-from timeball.client.handlers.enqueue_log import ENQUEUED
 from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
+from timeball.client.messages.internal_records import ENQUEUED
 
 log = logging.getLogger("timeball.worker")
 

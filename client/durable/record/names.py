@@ -30,14 +30,18 @@ from timeball.client.messages import (
     clip,
     digest_of,
 )
+from timeball.client.messages.internal_records import EXACT, REPEATS, TRIED, is_internal
 from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
 from timeball.client.values.record_defaults import earlier_forms
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 _MAX_NAMED = 5
-EXACT, TRIED = "$exact-", "$tried-"
 _PROMPT_EXACT, _EXACT_PER_VALUE = 16, 100
+_STORE_IT = (
+    "If an argument is random, or comes from a clock or a database, get it from a checkpoint: "
+    "otherwise the task goes on with another value than this step has used"
+)
 _OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
 
 
@@ -48,7 +52,7 @@ def checked_name(name: object) -> str:
             f"the first argument of a durable call is its name, got {clip(repr(name), 80)}"
         )
     name = str.encode(name, errors="backslashreplace").decode()  # a lone surrogate cannot be sent
-    if not 0 < len(name) <= MAX_NAME or name[0] == "$":
+    if not 0 < len(name) <= MAX_NAME or is_internal(name):
         raise ValueError(
             f"a name has 1 to {MAX_NAME} characters and does not start with '$', got"
             f" {clip(repr(name), 80)}"
@@ -108,7 +112,7 @@ def _repeated(call: DurableCall) -> Exception:
 
 
 def _repeats_marker(name: str) -> str:
-    return f"$repeats-{digest_of(name)}"
+    return f"{REPEATS}{digest_of(name)}"
 
 
 def tried_marker(name: str) -> str:
@@ -124,7 +128,7 @@ class CodeChanges:
         self._table = table
         self._first_hashes: dict[str, int] = {}
         self._has_tried = any(name.startswith(TRIED) for name in table.stored)
-        self._unreached = {name: None for name in table.stored if not name.startswith("$")}
+        self._unreached = {name: None for name in table.stored if not is_internal(name)}
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""
         facts = [each.value for name, each in table.stored.items() if name.startswith(EXACT)]
@@ -228,8 +232,8 @@ class CodeChanges:
     def _warn(self, call: DurableCall, what: str, consequence: str) -> None:
         self._context.warn(
             f"checkpoint {call.name!r} {what} another function or other arguments, and "
-            f"{consequence}. If this is another step, or another item of a loop, give it another "
-            f"name. {_OPT_OUT}"
+            f"{consequence}. {_STORE_IT}. If this is another step, or another item of a loop, "
+            f"give it another name. {_OPT_OUT}"
         )
 
     def warn_of_unreached(self) -> None:
@@ -246,8 +250,8 @@ class CodeChanges:
             if given not in self._told_apart and given not in self._different:
                 self._context.warn(
                     f"checkpoint {call.name!r} was made with another date, time, float or object "
-                    "than in an earlier run, and counts as the same call. If it is another one, "
-                    f"put that value in its name. {_OPT_OUT}"
+                    f"than in an earlier run, and counts as the same call. {_STORE_IT}. If it is "
+                    f"another call, put that value in its name. {_OPT_OUT}"
                 )
         enqueues = self._context.started_work
         if enqueues is not None and enqueues.count and enqueues.has_unmatched:
@@ -272,5 +276,6 @@ def _shifted(call: DurableCall) -> CheckpointMismatch:
     return CheckpointMismatch(
         f"checkpoint {call.name!r} was stored for another function or other arguments, and its "
         "name repeats, so the items have changed. Put the item in the name, as in "
-        f'f"{call.given_name} {{item}}", or get the items from a checkpoint. {_OPT_OUT}'
+        f'f"{call.given_name} {{item}}", or get the items and any random argument from a '
+        f"checkpoint. {_OPT_OUT}"
     )

@@ -54,10 +54,10 @@ from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
 from timeball.client.handlers.threads import PoolWork
 from timeball.client.messages import Checkpoint, digest_of
+from timeball.client.messages.internal_records import FAILED, is_internal
 from timeball.client.runtime.running import IN_POOL
 
 KINDS_WITH_EFFECTS = ("value", "call")
-MARKER = "$failed-"
 _COPY = "copy"
 _MAX_STATE_BYTES = 16 * 1024
 
@@ -182,7 +182,7 @@ def _members(error: BaseException) -> Iterator[BaseException]:
 
 def marker_of(name: str) -> str:
     """Return the name of the marker of a checkpoint. Its value is the checkpoint's name."""
-    return MARKER + digest_of(name)
+    return FAILED + digest_of(name)
 
 
 class Reactions:
@@ -194,13 +194,13 @@ class Reactions:
         self._succeeded: set[str] = set()
         failing: dict[str, None] = {}
         for name, each in stored.items():
-            if name.startswith(MARKER):
+            if name.startswith(FAILED):
                 outcome = stored.get(each.value)
                 if outcome is None or not is_raised(outcome.value):
                     failing[each.value] = None
             elif failing:
                 failing.pop(name, None)
-                is_fact = each.kind == "value" and name[0] == "$"
+                is_fact = each.kind == "value" and is_internal(name)
                 if failing and each.kind in KINDS_WITH_EFFECTS and not is_fact:
                     self._missing[name] = next(iter(failing))
 

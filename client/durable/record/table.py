@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
@@ -31,7 +32,7 @@ from timeball.client.errors import (
 )
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze
-from timeball.client.handlers.enqueue_log import ENQUEUED, MAX_ENQUEUES
+from timeball.client.handlers.enqueue_log import MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
 from timeball.client.messages import (
     CONTINUED_CHECKPOINT,
@@ -41,13 +42,10 @@ from timeball.client.messages import (
     CheckpointKind,
     CheckpointWrite,
 )
+from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, ORDER, PATCH
 
 log = logging.getLogger("timeball.worker")
 
-ORDER = "$order"
-"""Starts the names of the facts of `recorded_order`."""
-PATCH = "$patch-"
-"""Starts the names of the facts of `patches`."""
 _MAX_UNSTORED = 256
 
 
@@ -58,6 +56,17 @@ class CheckpointTable:
         delivered = context.delivery.durable
         self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
         self._generation = delivered.generation if delivered else 0
+        arrivals = (delivered and delivered.arrivals_ms) or {}
+        self.arrivals_ms = {message: deque(times) for message, times in arrivals.items()}
+        """The arrival of each message that was unread at the delivery, until a call takes it."""
+        began_s = writer.began_s(context)
+        self.began_s = writer.clock() if began_s is None else began_s
+        self.deadlines_s = {
+            name: self.began_s + each.remaining_ms / 1_000
+            for name, each in self.stored.items()
+            if each.remaining_ms and name.startswith(DEADLINE)
+        }
+        """The ends of the time limits that had not passed, on the writer's clock."""
         self.is_short = False
         """Whether the cluster has asked the run to suspend before it computes a further value."""
         self.is_refused = False
@@ -119,6 +128,9 @@ class CheckpointTable:
         await self.streams.flush(blocking)
         head = context.execution_id, context.token, call.name, call.kind
         item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
+        times = self.arrivals_ms.get(item.message) if item.message else None
+        if times and item.until_ms is None and call.name not in self.stored:
+            times.popleft()
         try:
             result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         except LeaseLost as error:
@@ -136,6 +148,8 @@ class CheckpointTable:
             for name in item.drop or ():
                 self.stored.pop(name, None)
             self.stored[call.name] = stored
+            if stored.remaining_ms and call.name.startswith(DEADLINE):
+                self.deadlines_s[call.name] = self._writer.clock() + stored.remaining_ms / 1_000
             if blocking or result.verdict != "accepted" or not self._writer.is_in_order():
                 self.unordered.add(call.name)
             if result.verdict == "accepted":

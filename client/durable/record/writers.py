@@ -46,6 +46,8 @@ class RunWriter(NamedTuple):
     """Whether it takes writes with `watch`. A test's inline worker has no slots to free."""
     task_of: Callable[[ExecutionContext], asyncio.Task[Any] | None] = lambda _: None
     """Returns the task in which the worker runs an async handler."""
+    began_s: Callable[[ExecutionContext], float | None] = lambda _: None
+    """Returns when a handler began on `clock`, which may be long before its first durable call."""
     is_dry: bool = False
     """Whether it needs only the name and kind of a call, so no function runs; see `dry_replay`."""
     on_call: Callable[[DurableCall], None] | None = None

@@ -17,8 +17,8 @@ from timeball.client.durable.replay.interruptions import is_interrupted
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import CLEANUP_CHECKPOINT, digest_of
+from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, is_internal
 
-_INTERRUPTED = "$interrupted"
 _SETTLE_S, _CATCH_UP_S = 1.0, 30.0
 """How long after its latest call a clean-up's replay is cancelled although it may be working:
 once it has made the stored calls, and before that."""
@@ -46,7 +46,7 @@ class CleanupPoint:
         self._allowed: set[str] = set()
         self._clock, self._called_s = clock, clock()
         earlier = takewhile(CLEANUP_CHECKPOINT.__ne__, list(table.stored) if self.is_due else ())
-        self.unmade = {name for name in earlier if name[0] != "$"}
+        self.unmade = {name for name in earlier if not is_internal(name)}
         """The calls from before the cancellation that this run has yet to make."""
 
     @property
@@ -84,7 +84,7 @@ class CleanupPoint:
             if self.allows_new(blocking):
                 self._allowed.add(call.name)
         elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
-            call.name = f"$again-{digest_of(call.name)}"
+            call.name = f"{AGAIN}{digest_of(call.name)}"
             self._allowed.add(call.name)
 
     def allows_new(self, blocking: bool) -> bool:
@@ -117,7 +117,7 @@ class CleanupPoint:
         """In the run before the clean-up, store what is left of a checkpoint that was running."""
         with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
             if not self._table.stored:  # the cluster resumes only an execution with a checkpoint
-                await self._table.write_value(_INTERRUPTED, call.name, blocking)
+                await self._table.write_value(CUT_SHORT, call.name, blocking)
             if (fields := fields or await call.outlast()) is not None:
                 await self._table.write(call, fields, blocking)
 

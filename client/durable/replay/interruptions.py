@@ -29,16 +29,15 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import CRASH_NOTE
 from timeball.client.handlers.exits import TICKS
-from timeball.client.messages import (
-    DEADLINE_PREFIX,
-    ENDED_PREFIX,
-    INTERRUPTED,
-    MAX_DELAY_MS,
-    Checkpoint,
-    digest_of,
+from timeball.client.messages import ENDED_PREFIX, INTERRUPTED, MAX_DELAY_MS, Checkpoint, digest_of
+from timeball.client.messages.internal_records import (
+    CANCELLED,
+    DEADLINE,
+    DEADLINE_MESSAGE,
+    EXPIRED,
+    is_internal,
 )
 
-CANCELLED, DEADLINE, EXPIRED = "$cancelled-", DEADLINE_PREFIX, "$expired-"
 _NAMES_PER_VALUE = 50
 _REPLAY_S = 5.0
 _CHECK_S = 0.1
@@ -126,6 +125,10 @@ class Interruptions:
         self._resumed: set[str] = set()
         """The timers without a stored deadline that have enclosed a replayed outcome."""
         self._has_warned = False
+        self.arrived_in_time: set[str] = set()
+        """The receives that this run has made after a deadline, for messages from before it."""
+        self._restored: list[HandlerTimer] = []
+        """The timers of libraries whose real deadline is a stored one, and not their own."""
 
     def close(self) -> None:
         """Cancel the alarms; the handler has ended."""
@@ -192,7 +195,7 @@ class Interruptions:
         """Before a restart: give back the messages of the receives that have not returned."""
         self.queue_facts(None, has_open_errors=False)
         receives = [x.name for x in list(self._table.stored.values()) if x.kind == "receive"]
-        unmade = [name for name in receives if name not in made and name[0] != "$"]
+        unmade = [name for name in receives if name not in made and not is_internal(name)]
         for start in range(0, len(unmade), _NAMES_PER_VALUE):
             names = unmade[start : start + _NAMES_PER_VALUE]
             self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
@@ -208,7 +211,7 @@ class Interruptions:
             names.append(DEADLINE + timer.name)
             # As a receive that times out, it begins again when a dead letter is replayed.
             self._table.add_fact(
-                names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0)
+                names[-1], "receive", message=DEADLINE_MESSAGE, timeout_ms=max(left_ms, 0)
             )
         return names
 
@@ -250,14 +253,32 @@ class Interruptions:
         self._named[key] += 1
         self.unfound.discard(DEADLINE + timer.name)
         deadline = self._table.stored.get(DEADLINE + timer.name)
+        if deadline is not None:
+            self._restored = [*(x for x in self._restored if x.is_live), timer]
         if timer.name in self._expired:
             self._to_fire[timer] = call
         elif deadline is not None and deadline.remaining_ms:
-            left_s = deadline.remaining_ms / 1_000 - (self._clock() - self._began_s)
+            left_s = self._table.deadlines_s[deadline.name] - self._clock()
             # A limit that has passed during the replay still lets its block replay its calls.
             least_s = min(deadline.remaining_ms / 1_000, _REPLAY_S)
             alarm = timer.task.get_loop().call_later(max(left_s, least_s), timer.expire)
             self._alarms.append(alarm)
+
+    def error_if_moved(self, timer: HandlerTimer) -> CheckpointError | None:
+        """Return the error for a new timer that replaces a restored one, beyond the stored calls.
+
+        Its time may be computed from the old one, or from any other time that has started over.
+        """
+        if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
+            return None
+        owner = type(getattr(timer.callback, "__self__", None)).__name__
+        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._delivered)
+        if is_replaying or owner not in ("Timeout", "CancelScope"):
+            return None
+        return CheckpointError(
+            "the deadline of a time limit of asyncio or anyio is moved after a suspension, which "
+            f"has restarted that limit's clock. {_USE_STORED}, with one block for each deadline"
+        )
 
     def warn_if_started_over(self, name: str, timers: Iterable[HandlerTimer]) -> None:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
@@ -294,6 +315,8 @@ class Interruptions:
     def is_in_time(self, name: str, timer: str) -> bool:
         """Whether a replay gives a call its outcome before that timer fires."""
         is_interrupted = name in self.cancelled or self._overtaken[name] > 0
+        if name in self.arrived_in_time:
+            return not is_interrupted
         has_end = (stored := self._table.stored.get(name)) is not None and stored.end_ms > 0
         return has_end and not is_interrupted and self.ended_before(name, timer)
 
@@ -454,7 +477,7 @@ def calls_behind(stored: Checkpoint) -> list[str]:
         return list(stored.value)
     if name.startswith(ENDED_PREFIX):
         return [DEADLINE + name.removeprefix(ENDED_PREFIX)]
-    return [name] if name[0] != "$" or (name.startswith(DEADLINE) and ":" in name) else []
+    return [name] if not is_internal(name) or (name.startswith(DEADLINE) and ":" in name) else []
 
 
 def expiry_of(timer: HandlerTimer) -> str:

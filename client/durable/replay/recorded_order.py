@@ -17,8 +17,9 @@ from collections.abc import Iterable, Mapping
 from itertools import count
 
 from timeball.client.durable.record.checkpoint_values import is_raised
-from timeball.client.durable.record.table import ORDER, CheckpointTable
+from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.messages import MAX_CHECKPOINTS, Checkpoint
+from timeball.client.messages.internal_records import ORDER, is_internal
 
 _BEGIN, _LIST = ORDER, f"{ORDER}-"
 _PAIRS_PER_VALUE = 500
@@ -98,7 +99,7 @@ class RecordedOrder:
 
 
 def _is_implied(stored: Checkpoint) -> bool:
-    return stored.kind == "value" and stored.name[0] != "$" and not is_raised(stored.value)
+    return stored.kind == "value" and not is_internal(stored.name) and not is_raised(stored.value)
 
 
 def _has_ended(listed: Checkpoint, by_ms: int) -> bool:

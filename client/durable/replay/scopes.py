@@ -18,6 +18,7 @@ from timeball.client.durable.record.names import MAX_NAME
 from timeball.client.handlers.durable_methods import SCOPE, Scope
 from timeball.client.handlers.exits import ORIGINS, record_later_tasks
 from timeball.client.messages import clip
+from timeball.client.messages.internal_records import is_internal
 from timeball.client.transport.scopes import current_loop
 
 _DIGEST_CHARS = 24
@@ -79,7 +80,7 @@ class Scopes:
         """Return "scope/name", or a valid name that stands for it if that is none."""
         path = str.__str__(name) if (scope := self.current) is None else f"{scope.path}/{name}"
         valid = path.encode(errors="replace").decode()
-        if valid == path and len(path) <= MAX_NAME and path[0] != "$":
+        if valid == path and len(path) <= MAX_NAME and not is_internal(path):
             return path
         digest = hashlib.sha256(path.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARS]
         start, end = valid[:_KEPT_CHARS].lstrip("$"), valid[_KEPT_CHARS:][-_KEPT_CHARS:]

@@ -27,6 +27,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.recorded_order import RecordedOrder
 from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.messages.internal_records import is_internal
 
 _QUIET_CHECKS = 4
 """Loop iterations without a step of the handler: done callbacks may still be queued."""
@@ -233,7 +234,7 @@ class Sequencer:
     def _skip(self, name: str) -> None:
         # A call without a place may be what the skipped ones are waiting for.
         overtaker = next((each for each in self.waiting if each in self._ahead), "")
-        if overtaker and name[0] != "$" and name not in self._interruptions.unfinished:
+        if overtaker and not is_internal(name) and name not in self._interruptions.unfinished:
             self._context.warn(
                 f"a replay has not reached {name!r}, whose outcome came before that of "
                 f"{overtaker!r}, and has gone on without it. If these calls race, the winner may "

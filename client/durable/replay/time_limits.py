@@ -4,7 +4,8 @@
     $expired-…    it has expired, and the task went on: a replay expires at the same call
     $ended-…      the block has finished in time, so a replay of it has no limit
 
-A call is *late* if the deadline has passed and the call had not ended by then. An async block is
+A call is *late* if the deadline has passed and the call had not ended by then. A receive ends when
+its message arrives, even if the task makes the call only later. An async block is
 cancelled through a timer, like a limit of asyncio (see `interruptions`). Nothing can interrupt a
 thread, so there a late call raises `Expired`, which unwinds to the block. A cancellation misses the
 tasks that the block does not await, as with `as_completed`, so their waits are cancelled here.
@@ -30,14 +31,12 @@ from timeball.client.definitions.times import Duration
 from timeball.client.durable.errors import BlockTimeout, CheckpointError
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task, current_branch
-from timeball.client.durable.record.calls import DeadlineCall, DurableCall
+from timeball.client.durable.record.calls import DeadlineCall, DurableCall, ReceiveCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import UsedNames
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.interruptions import (
-    DEADLINE,
-    EXPIRED,
     Interruptions,
     calls_behind,
     expiry_of,
@@ -48,6 +47,7 @@ from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import ENDED_PREFIX, time_limit_key
+from timeball.client.messages.internal_records import DEADLINE, EXPIRED, SURPLUS
 from timeball.client.transport.scopes import current_loop
 
 _CATCH_UP_S = 60.0
@@ -133,7 +133,7 @@ class TimeLimits:
         """
         if not (_AROUND.get() and any(limit.is_overdue() for limit in self.around())):
             return ""
-        name = f"$surplus-{next(self._surplus)}"
+        name = f"{SURPLUS}{next(self._surplus)}"
         self.interruptions.cancelled[name] = ""
         return name
 
@@ -155,6 +155,31 @@ class TimeLimits:
         if task is not None and call.kind != "value":
             for limit in self.around():
                 limit.waiting[task] = call.name
+
+    def receive_in_time(
+        self, calls: Sequence[DurableCall], timers: Sequence[HandlerTimer]
+    ) -> ReceiveCall | None:
+        """Return a new receive that only seems late: its message came before all deadlines."""
+        stored, arrivals, interruptions = (
+            self.table.stored,
+            self.table.arrivals_ms,
+            self.interruptions,
+        )
+        if any(call.name in stored or call.name in interruptions.cancelled for call in calls):
+            return None
+        over = [x.call.name.removeprefix(DEADLINE) for x in self.around() if x.update(())]
+        over += [x.name for x in timers if interruptions.next_to_fire([x])]
+        ready = [
+            x for x in calls if isinstance(x, ReceiveCall) and arrivals.get(x.poll()["message"])
+        ]
+        if not (over and ready) or any(map(interruptions.must_expire, over)):
+            return None
+        call = min(ready, key=lambda each: arrivals[each.given_name][0])
+        if arrivals[call.given_name][0] > min(stored[DEADLINE + key].end_ms for key in over):
+            return None
+        call.arrived_ms = arrivals[call.given_name].popleft()
+        interruptions.arrived_in_time.add(call.name)
+        return call
 
     async def raise_if_late(self, calls: Sequence[DurableCall], task: Task | None) -> None:
         """Raise `Expired` for the earliest limit that has no timer to stop these calls."""

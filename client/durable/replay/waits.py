@@ -35,6 +35,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.replay.activity import BranchActivity, Parked
 from timeball.client.durable.replay.cleanup import WHY, CleanupPoint
+from timeball.client.durable.replay.head_start import HeadStart
 from timeball.client.durable.replay.idleness import Idleness, wake
 from timeball.client.durable.replay.interruptions import Interruptions, expiry_of
 from timeball.client.durable.replay.scopes import Scopes
@@ -43,6 +44,7 @@ from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.messages import Checkpoint, Suspension
+from timeball.client.messages.internal_records import DEADLINE
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
@@ -107,6 +109,7 @@ class Waits:
         self._polls = 0
         """Those of the calls in flight that only ask for the state of a wait."""
         self._threads = Threads(context)
+        self._head_start = HeadStart(writer, table)
         self._idleness = Idleness(writer, context, decision, self._is_busy, self._wake_ended)
         self._parked: dict[asyncio.Future[None], Parked] = {}
         self.activity = BranchActivity(self._parked, self._threads, self.scopes)
@@ -134,6 +137,7 @@ class Waits:
         """Count a call that begins (1) or ends (-1) work that a suspension must wait for."""
         with self._lock:
             self._in_flight += change
+            self._head_start.add_call(change)
             self._polls += change * is_poll
             if self._in_flight:
                 return
@@ -322,6 +326,9 @@ class Waits:
                 is_due = time.monotonic() >= until_s or not self._idleness.ended.isdisjoint(names)
                 if is_due and not (has_rested or self._decision.is_made):
                     return
+            early = [] if self._decision.is_made else self._head_start.queue_resumption(names)
+            if early and await self._table.store_facts(True):
+                names = [*names, *early]
             self._suspend_blocking(names)
 
     def _tasks_of_blocked(self) -> list[asyncio.Task[Any]]:
@@ -347,11 +354,13 @@ class Waits:
         ends_s = called_s + call.poll()["delay_ms"] / 1_000
         due_s = clock() + (stored.remaining_ms or 0) / 1_000
         self._staying += 1
+        self._head_start.add_call(1)
         try:
             while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
                 await self._park([call.name], 1_000 * left_s)
         finally:
             self._staying -= 1
+            self._head_start.add_call(-1)
         self.record(self._record_end(call, due_s - clock()))
         self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
 
@@ -454,15 +463,17 @@ class Waits:
         if not is_resting:
             return None
         if not self._held:
-            return None if self._must_stay() else partial(self._suspend, roots, timers)
+            return None if self._must_stay(timers) else partial(self._suspend, roots, timers)
         has_timers = any(timer not in self._interruptions.declared for timer in timers)
         may_end_soon = has_timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
         return None if may_end_soon else self._give_up
 
-    def _must_stay(self) -> bool:
-        """A suspension waits for the keys of one acquisition only, which would delay the others."""
+    def _must_stay(self, timers: Sequence[HandlerTimer] = ()) -> bool:
+        """Whether a suspension would delay a time limit, or all acquisitions but the first."""
         may_stay = self._writer.can_watch and not (self._leaving or self._idleness.is_evicted)
-        return may_stay and self._table.waits_for_different_keys(self.activity.waiting_names())
+        names = [*self.activity.waiting_names(), *(DEADLINE + timer.name for timer in timers)]
+        is_urgent = self._head_start.is_too_late_to_suspend(names)
+        return may_stay and (is_urgent or self._table.waits_for_different_keys(names))
 
     def _due_timer(self, timers: list[HandlerTimer]) -> HandlerTimer | None:
         """Return the stored time limit that must expire before any further outcome."""
@@ -511,6 +522,7 @@ class Waits:
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[HandlerTimer]) -> None:
         deadlines = self._interruptions.queue_deadlines(timers)
+        deadlines += self._head_start.queue_resumption([*self.activity.waiting_names(), *deadlines])
         self.before_suspending()
         order = self.sequencer.order
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:

@@ -9,7 +9,8 @@ import heapq
 import struct
 from collections import defaultdict
 from collections.abc import Iterable
-from itertools import islice
+from contextlib import suppress
+from itertools import groupby, islice
 from typing import Final, Protocol
 from zlib import crc32
 
@@ -17,6 +18,13 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.messages.internal_records import (
+    DEADLINE_MESSAGE,
+    PATCH,
+    RESUME,
+    in_words,
+    wait_in_words,
+)
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.apply.waits import pending_calls
@@ -50,6 +58,7 @@ _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
 }
 
 _NAMES_SHOWN: Final = 3
+_MAX_RECORD_BYTES: Final = 4_096
 _SLOW_REPLAY: Final = (
     "no replay got as far as the cancellation in time. A replay repeats all work outside"
     " checkpoints, also `time.sleep` and `asyncio.sleep`: use `run.sleep` and checkpoints, or raise"
@@ -94,7 +103,15 @@ def delivered_table(
         overdue=execution.missed_deadline,
         pinned_to=execution.version,
         cleanup_ms=0 if table.cleanup is None else max(table.cleanup.deadline_ms - now_ms, 0),
+        arrivals_ms=_arrivals_ms(table) if table.unread else None,
     )
+
+
+def _arrivals_ms(table: ExecutionTable) -> dict[str, list[int]] | None:
+    if not any(one.message == DEADLINE_MESSAGE for one in table.checkpoints.values()):
+        return None
+    by_name = groupby(table.messages, lambda message: message.name)
+    return {name: [one.sent_ms for one in unread] for name, unread in by_name}
 
 
 def _remaining_ms(checkpoint: Checkpoint, now_ms: int) -> int | None:
@@ -168,6 +185,7 @@ def checkpoint_view(
     caller: Caller, table: ExecutionTable, checkpoint: Checkpoint, form: Format
 ) -> messages.CheckpointView:
     """Render a checkpoint for a reader."""
+    shown_kind, title = words_of(checkpoint) or ("", "")
     checkpoint = _as_shown(caller, table, checkpoint)
     return messages.CheckpointView(
         name=checkpoint.name,
@@ -182,7 +200,32 @@ def checkpoint_view(
         error=_child_error(checkpoint),
         awaited=checkpoint.awaited is not None,
         limits=_limits_of(caller, checkpoint),
+        title=title,
+        shown_kind=shown_kind,
     )
+
+
+def words_of(checkpoint: Checkpoint) -> tuple[str, str] | None:
+    """Return a checkpoint's kind and title for display; None if only a replay needs it."""
+    kind = "wait_for" if checkpoint.awaited else checkpoint.kind.name.lower()
+    value = _value_of(checkpoint) if checkpoint.name.startswith(PATCH) else None
+    return in_words(checkpoint.name, kind, checkpoint.message, value)
+
+
+def continued_from(table: ExecutionTable) -> str | None:
+    """Return the id of the execution that this one continues, until it restarts."""
+    match _value_of(table.checkpoints.get(messages.CONTINUED_CHECKPOINT)):
+        case {"from": str(original)}:
+            return original
+    return None
+
+
+def _value_of(record: Checkpoint | None) -> object:
+    """Any worker can write any value under an internal name."""
+    if record is not None and len(record.value) <= _MAX_RECORD_BYTES:
+        with suppress(ValueError, RecursionError):
+            return msgspec.msgpack.decode(record.value)
+    return None
 
 
 def message_view(message: durable.Message, form: Format) -> messages.MessageView:
@@ -211,8 +254,10 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
             message=one.message,
             child_id=_child_id(_as_shown(caller, table, one)),
             limits=_limits_of(caller, one),
+            title=wait_in_words(one.name, KIND_NAMES[one.kind], one.message),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
+        if not one.name.startswith(RESUME)
     ] or None
 
 

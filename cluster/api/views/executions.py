@@ -12,6 +12,7 @@ from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.views.durable import (
     Caller,
     cleanup_deadline,
+    continued_from,
     delivered_table,
     parent_id,
     pause_of,
@@ -133,7 +134,9 @@ def execution_view(
         workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
         step=None if step is None else step[0].name_of(step[1]),
         waiting_for=None if table is None else waits_of(caller, execution),
-        checkpoints=0 if table is None else len(table.checkpoints),
+        checkpoints=0 if table is None else len(table.checkpoints) - table.internal_records,
+        internal_records=0 if table is None else table.internal_records,
+        continued_from=None if table is None else continued_from(table),
         unread_messages=0 if table is None else table.unread,
         parent_id=None if table is None else parent_id(caller, table),
         warnings=() if table is None else warnings_of(execution),

@@ -33,6 +33,7 @@ from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import Definition
 from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.schema.operations import SkipExpired
@@ -250,7 +251,11 @@ def _leave_line(store: Store, recurrence: Recurrence, execution: Execution) -> N
             recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
         elif has_failed(execution):
             recurrence.failures += 1
-    if execution.state is not _DEAD:  # which may be replayed
+    table, job = execution.table, execution.job
+    if table is not None and table.checkpoints and store.level >= feature_levels.KEPT_ARGUMENTS:
+        ran = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
+        recurrence.begun.setdefault(execution.nominal_ms, ran.with_keys_of(job.options))
+    elif execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
 
 

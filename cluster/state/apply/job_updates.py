@@ -285,7 +285,7 @@ def _pin_started_definitions(
             execution.token and execution.state not in TERMINAL
         ):
             recurrence.begun.setdefault(execution.nominal_ms, before)
-        elif execution.state in TERMINAL:
+        elif execution.state in TERMINAL and execution.nominal_ms not in recurrence.begun:
             # Retention charges these for the job's current payload.
             store.finished_bytes += grown
 

@@ -19,6 +19,7 @@ from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     MAX_MAILBOX_BYTES,
     MAX_WARNING_CHARS,
+    OWN_PREFIX,
     PAST_MESSAGE_IDS,
     WARNINGS_KEPT,
     Activity,
@@ -63,6 +64,7 @@ class ExecutionTable:
             "awaited",
             "children",
             "checkpoint_bytes",
+            "internal_records",
             "mailbox_bytes",
             "places",
             "request_bytes",
@@ -106,7 +108,7 @@ class ExecutionTable:
         """The same for the pending calls that wait for a job that is not their child."""
         self.places: dict[LimitKey, int] = {}
         """How many unsettled `ACQUIRE` checkpoints have a place of each key."""
-        self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
+        self.checkpoint_bytes = self.mailbox_bytes = self.unread = self.internal_records = 0
         self._mailbox: dict[str, list[Message]] = {}
         self._receivers: dict[str, OrderedDict[str, None]] = {}
         """The pending receives of each message name, oldest first."""
@@ -330,6 +332,7 @@ class ExecutionTable:
         if previous is not None:
             self._unindex(previous)
         self.checkpoints[name] = checkpoint
+        self.internal_records += name.startswith(OWN_PREFIX)
         self.checkpoint_bytes += checkpoint_bytes(checkpoint)
         self._count_places(checkpoint, 1)
         if checkpoint.message_id:
@@ -354,6 +357,7 @@ class ExecutionTable:
 
     def _unindex(self, checkpoint: Checkpoint) -> None:
         self._count_places(checkpoint, -1)
+        self.internal_records -= checkpoint.name.startswith(OWN_PREFIX)
         self.checkpoint_bytes -= checkpoint_bytes(checkpoint)
         self.children.pop(checkpoint.name, None)
         self.awaited.pop(checkpoint.name, None)
@@ -442,7 +446,7 @@ class ExecutionTable:
         self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
         self.awaited = {}
         self.places = {}
-        self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
+        self.checkpoint_bytes = self.mailbox_bytes = self.unread = self.internal_records = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)
         self._replies, self.is_closed = {}, False
         self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)

@@ -144,3 +144,4 @@ VERSIONED_DECLARATIONS: Final = 16  # the order of an app's versions, and what e
 
 BOUNDED_LIMITS: Final = 16  # the keys of named limits have a share of the budget
 UNLIMITED_CLEANUPS: Final = 16  # a clean-up passes the named limits of its job
+KEPT_ARGUMENTS: Final = 16  # an ended run of a schedule keeps those that made its checkpoints

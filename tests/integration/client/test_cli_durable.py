@@ -74,7 +74,8 @@ def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
         assert "has ended (dead)" in cli("execution", "send", run, "ok", exit_code=1)
         copy = cli("execution", "continue", run, "--from-checkpoint", "pause").split()[-1]
         shown = cli("execution", "get", copy, "--consistency", "strong")
-        assert re.findall(r"(?m)^(\$continued|charge|pause)\W", shown) == ["$continued", "charge"]
+        assert re.findall(r"(?m)^(\$continued|charge|pause)\W", shown) == ["charge"]
+        assert re.search(rf"(?m)^continues +{run}$", shown)
         cli("dead", "replay", "--all", "--from-checkpoint", "pause", exit_code=2)
         cli("dead", "replay", run, "--from-checkpoint", "pause")
         assert not re.search(r"(?m)^pause ", cli(*get))

@@ -10,6 +10,7 @@ from playwright.async_api import expect
 from timeball.client import Cron, Failure, Workflow, task
 from timeball.client.messages import (
     CheckpointWrite,
+    LimitUse,
     StreamAppend,
     StreamItem,
     Success,
@@ -102,12 +103,28 @@ async def test_a_run_can_be_continued_from_a_time_limit(admin, client):
     run = (await client.create(queue="limited")).execution_id
     [held] = (await client.claim(worker="w", queue="limited", wait_ms=20_000)).executions
     limit = f"$deadline-{time_limit_key('signing')}"
-    await client.write_checkpoints([CheckpointWrite(run, held.token, limit, "receive")])
+    await client.write_checkpoints(
+        [
+            CheckpointWrite(run, held.token, "$order", value=[]),
+            CheckpointWrite(run, held.token, "$patch-1-1", value=["p1", 1, True, ""]),
+            CheckpointWrite(
+                run, held.token, "quote", value={"$raised": "OSError", "message": "no"}
+            ),
+            CheckpointWrite(run, held.token, "quota", "sleep", limits=(LimitUse("mails", "", 2),)),
+            CheckpointWrite(run, held.token, limit, "receive"),
+        ]
+    )
     await client.fail([Failure(run, held.token, non_retryable=True)])
     await admin.go(f"executions/{run}")
-    await admin.click(f"Continue from {limit}")
+    rows = admin.page.get_by_role("table", name="Checkpoints").locator("tbody tr")
+    await expect(rows).to_contain_text(
+        ["patch 'p1': new code", "Raised OSError", "acquire", "timeout"]
+    )
+    await expect(rows).to_have_count(4)
+    await admin.click("Continue from time limit 'signing'")
     await admin.click("Submit job")
     await expect(admin.page).not_to_have_url(re.compile(run))
+    await expect(admin.page.get_by_role("link", name=run)).to_be_visible()
 
 
 async def test_stored_values_show_their_size(admin, client, tmp_path, monkeypatch):

@@ -11,6 +11,46 @@ MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
     Mutant(
+        "caught-mismatch-allows-effects",
+        "A task that has caught a mismatch enqueues, sends and writes nothing.",
+        "client/durable/run.py::DurableRun.raise_if_failed",
+        "raise error",
+        "pass",
+        ["test_a_fallback_neither_runs_nor_hides_the_mismatch"],
+    ),
+    Mutant(
+        "other-error-hides-mismatch",
+        "A mismatch is the attempt's error, whatever the task raises instead.",
+        "client/durable/run.py::DurableRun.error_to_report",
+        "decided if hides_it",
+        "error if hides_it",
+        ["test_a_fallback_neither_runs_nor_hides_the_mismatch"],
+    ),
+    Mutant(
+        "message-is-judged-by-its-receive",
+        "A message counts as in time by its arrival.",
+        "client/durable/replay/time_limits.py::TimeLimits.receive_in_time",
+        "arrivals[call.given_name].popleft()",
+        "0",
+        ["test_every_message_that_arrived_in_time_counts_although_no_worker_ran"],
+    ),
+    Mutant(
+        "moved-deadline-is-accepted",
+        "A library's deadline cannot be moved after a suspension.",
+        "client/durable/run.py::DurableRun.note_timer",
+        "self._decision.fail(error)",
+        "pass",
+        ["test_a_deadline_cannot_be_moved_after_a_suspension"],
+    ),
+    Mutant(
+        "continuation-gets-edited-arguments",
+        "Checkpoints are continued only with the arguments that made them.",
+        "cluster/api/endpoints/durable/continuations.py::_may_have_other_arguments",
+        "job.version > 1",
+        "False",
+        ["test_a_run_whose_arguments_were_not_kept_is_not_continued_after_an_edit"],
+    ),
+    Mutant(
         "replay-ignores-changed-default",
         "A record whose default has changed is another argument.",
         "client/values/hashes.py::Canonical.matches",

@@ -180,6 +180,10 @@ class World:
     async def pass_patch(self, place: str) -> None:
         """A place at which a deploy may add a call of `patched`."""
 
+    async def checkpoint(self, run, name: str, function, *args) -> str:
+        """Make a call that a deploy may change."""
+        return await run.checkpoint(name, function, *args)
+
     def began(self, effect: str) -> None:
         """The task makes the call that has this effect."""
 
@@ -497,7 +501,9 @@ class Interpreter:
 
     async def _checkpoint(self, effect: str, name: str = "", is_endless: bool = False) -> str:
         self._world.began(effect)
-        value = await self._run.checkpoint(name or effect, self._act, effect, is_endless)
+        value = await self._world.checkpoint(
+            self._run, name or effect, self._act, effect, is_endless
+        )
         self._world.ended(effect, is_durable=True)
         self.items += [f"{effect} first", f"{effect} last"]
         return value

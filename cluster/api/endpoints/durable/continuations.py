@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, QueueDraining, Unavailable
+from timeball.client.messages.internal_records import is_internal
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, Endpoints, Reply
@@ -19,7 +20,13 @@ from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.continuations import continued_table
 from timeball.cluster.history.letter_records import exclusive_letters, staged
-from timeball.cluster.state.model.records import Execution, definition_of, options_of, payload_of
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    definition_of,
+    options_of,
+    payload_of,
+)
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels
@@ -32,8 +39,8 @@ from timeball.cluster.wire.ids import encode_execution_id, execution_state
 endpoints = Endpoints("durable tasks")
 
 _MAY_BE_EDITED: Final = (
-    "the new job gets the schedule's current arguments, and the schedule has been edited: if that"
-    " was after this run, cancel the new job, because its checkpoints were made with the old ones"
+    "the schedule has been edited, and this run has not kept the arguments that made its"
+    " checkpoints: continue from its first checkpoint, or run the job again"
 )
 _MAX_READS: Final = 3
 
@@ -85,8 +92,10 @@ async def _propose(
     await services.time_slice.wait_for_time()
     record = await continued_table(call, ended, first_dropped)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
-    if job.recurrence is not None and job.version > 1 and definition_of(ended) is job:
-        call.warnings += (_MAY_BE_EDITED,)
+    if _may_have_other_arguments(ended) and not all(
+        is_internal(x.name) for x in record.checkpoints
+    ):
+        raise Conflict(_MAY_BE_EDITED)
     write.context = "\n".join(call.warnings)
     # Staging a large table in vain would fill the log.
     if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
@@ -96,6 +105,13 @@ async def _propose(
         refusal = WorkflowResult(result.status, subject=result.subject)
         raise refusal_error(services.state, refusal, [job.queue])
     return result
+
+
+def _may_have_other_arguments(ended: Execution) -> bool:
+    """Below the feature level `KEPT_ARGUMENTS`, only a dead letter keeps them through an edit."""
+    job = ended.job
+    is_kept = definition_of(ended) is not job or ended.state is ExecutionState.DEAD
+    return job.recurrence is not None and job.version > 1 and not is_kept
 
 
 def _pin_of(ended: Execution, version: str | None) -> Pin | None:

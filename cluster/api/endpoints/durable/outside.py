@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound, QueueDraining
+from timeball.client.messages.internal_records import is_reserved_message
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
@@ -25,7 +26,7 @@ from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.errors.rejections import MAY_BE_GONE, conflict_at, require_durable_tasks
-from timeball.cluster.api.views.durable import checkpoint_view, message_view
+from timeball.cluster.api.views.durable import checkpoint_view, message_view, words_of
 from timeball.cluster.api.views.write_errors import write_error
 from timeball.cluster.api.writes.admin import Write, record_action
 from timeball.cluster.api.writes.keyed_messages import (
@@ -56,6 +57,9 @@ endpoints = Endpoints("durable tasks")
 T = TypeVar("T")
 
 _ORDER = Parameter("order", Literal["oldest", "newest"], "Which come first.", default="oldest")
+_SHOW = Parameter(
+    "show", Literal["all", "titled"], "`titled` leaves out what only a replay needs.", default="all"
+)
 _CONTAINS = Parameter("contains", str, "Only those whose name contains this text, in any case.")
 
 
@@ -79,6 +83,8 @@ async def deliver(
     """Store a message, unless it is a repeat."""
     services = call.services
     require_durable_tasks(services)
+    if is_reserved_message(body.name):
+        raise InvalidRequest.at("name", f"{body.name!r} is reserved for Timeball: use another name")
     if body.job is not None:
         return await _send_or_start(call, body)
     if body.aliases:
@@ -257,7 +263,7 @@ def _ended(execution: Execution, consequence: str) -> Conflict:
     "/v1/executions/{execution_id}/checkpoints",
     summary="List an execution's checkpoints",
     permission=permissions.READ_OR_SUBMIT,
-    parameters=(_ORDER, _CONTAINS, LIMIT, CURSOR),
+    parameters=(_ORDER, _SHOW, _CONTAINS, LIMIT, CURSOR),
     replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
 )
 async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
@@ -265,7 +271,10 @@ async def list_checkpoints(call: ApiCall) -> messages.CheckpointList:
     order = call.query.choice("order", ("oldest", "newest")) or "oldest"
     table = await _table(call)
     matches = list(table.checkpoints.values())
-    if text := call.query.get("contains", "").casefold():
+    text = call.query.get("contains", "").casefold()
+    if call.query.choice("show", ("all", "titled")) == "titled":
+        matches = [x for x in matches if (words := words_of(x)) and text in words[1].casefold()]
+    elif text:
         matches = [one for one in matches if text in one.name.casefold()]
     found, cursor = _page(
         call, f"checkpoints {order}", matches, checkpoint_bytes, order == "newest"

@@ -68,7 +68,7 @@ async def test_a_fallback_neither_runs_nor_hides_the_mismatch(fallback):
         await execution.cluster.advance(hours=2)
         view = await execution.view()
     assert [x.error_type for x in view.attempts if x.error_type] == ["CheckpointMismatch"] * 2
-    assert not (MAILS or view.unread_messages or view.streams)
+    assert (MAILS, view.unread_messages, view.streams) == ([], 0, None)
 
 
 async def test_hooks_get_the_mismatch_and_may_enqueue():

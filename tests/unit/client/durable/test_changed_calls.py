@@ -216,3 +216,17 @@ async def test_a_number_that_looks_like_seconds_is_warned_of(how):
             await execution.result()
         [warning] = (await execution.view()).warnings
     assert warning.startswith(how)
+
+
+@pytest.mark.parametrize("codes", [(1234, 5678), (0.25, 0.75)])
+async def test_the_warning_about_a_random_argument_advises_a_checkpoint(codes):
+    drawn = iter(codes)
+
+    async def body(run):
+        await run.checkpoint("mail", str, next(drawn))
+        await run.sleep("pause", HOUR)
+
+    async with started(body) as execution:
+        await execution.result()
+        [warning] = (await execution.view()).warnings
+    assert "get it from a checkpoint" in warning

@@ -18,6 +18,7 @@ from timeball.client import (
     task,
 )
 from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.cluster.state.schema import feature_levels
 
 HOUR = timedelta(hours=1)
 done: list[str] = []
@@ -176,7 +177,7 @@ async def test_a_child_that_has_died_is_created_again_with_a_warning():
         assert done == ["wrap", "label", "ship"]
 
 
-async def test_continuing_a_run_of_an_edited_schedule_warns_of_the_current_arguments():
+async def test_continuing_a_run_of_an_edited_schedule_keeps_its_arguments():
     @task
     async def report(topic: str) -> str:
         return await step(topic)
@@ -189,7 +190,23 @@ async def test_continuing_a_run_of_an_edited_schedule_warns_of_the_current_argum
             run_id = hourly.execution_id
             assert not (await client.continue_execution(run_id)).warnings
             await client.update_job(hourly.job_id, payload=report.envelope("costs"))
-            assert "current arguments" in (await client.continue_execution(run_id)).warnings[0]
+            continued = await client.continue_execution(run_id)
+            assert (await client.job(continued.job_id)).payload["args"] == {"topic": "sales"}
+            assert not continued.warnings
+
+
+async def test_a_run_whose_arguments_were_not_kept_is_not_continued_after_an_edit(monkeypatch):
+    @task
+    async def report(topic: str) -> str:
+        return await step(topic)
+
+    monkeypatch.setattr(feature_levels, "KEPT_ARGUMENTS", 1_000)
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[report]):
+        hourly = await report.with_options(schedule=Every(3_600_000)).submit(client, "sales")
+        await asyncio.sleep(3_700)
+        await client.update_job(hourly.job_id, payload=report.envelope("costs"))
+        with pytest.raises(Conflict, match="has been edited"):
+            await client.continue_execution(hourly.execution_id)
 
 
 async def test_a_sleep_keeps_its_end():

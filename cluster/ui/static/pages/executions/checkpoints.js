@@ -22,8 +22,8 @@ import { errorText } from "./results.js";
 
 const PAGE_ROWS = 25;
 const PREVIEW_CHARACTERS = 100;
-/** The checkpoint with which the block of a `run.timeout` begins. */
-const TIME_LIMIT = /^\$deadline-.+:/;
+/** The kinds whose titles say all. */
+const WITHOUT_VALUE = ["sleep", "acquire", "patched", "cancel"];
 
 /** The position in a list. It is not in the address, because the page has two lists. */
 function usePages() {
@@ -46,8 +46,8 @@ function preview(value) {
 }
 
 /** @param {Api.CheckpointView} checkpoint */
-function hasValue({ kind, status }) {
-  return status === "done" && kind !== "sleep";
+function hasValue({ shown_kind = "", status }) {
+  return status === "done" && !WITHOUT_VALUE.includes(shown_kind);
 }
 
 /** @param {Api.ChildError} error */
@@ -58,7 +58,11 @@ function childProblem({ state, error_type = "", message = "" }) {
 /** @param {Api.CheckpointView} checkpoint */
 function outcome(checkpoint) {
   const { value, error, child_id, until_at, status } = checkpoint;
+  const { $raised: error_type, message } = Object(value);
+  if (error_type)
+    return html`<small class="problem bad">Raised ${errorText({ error_type, message })}</small>`;
   return [
+    checkpoint.limits?.map(({ name, cost = 1 }) => `${cost} of ${name}`).join(", "),
     hasValue(checkpoint) && preview(value),
     error && html`<small class="problem bad">${childProblem(error)}</small>`,
     child_id &&
@@ -69,15 +73,15 @@ function outcome(checkpoint) {
 
 /** @param {Api.CheckpointView} checkpoint */
 function checkpointDialog(checkpoint) {
-  const { name, value, error, child_id } = checkpoint;
+  const { title, value, error, child_id } = checkpoint;
   return formDialog(
-    { title: `Checkpoint ${name}`, wide: true },
+    { title: `Checkpoint ${title}`, wide: true },
     html`${facts([
-      ["Kind", checkpoint.kind],
+      ["Kind", checkpoint.shown_kind],
       ["Created", timestamp(checkpoint.created_at, true)],
       ["Deadline", timestamp(checkpoint.until_at, true)],
       ["Finished", timestamp(checkpoint.finished_at, true)],
-      ["Message", checkpoint.message],
+      ["Message", checkpoint.shown_kind === "receive" ? checkpoint.message : ""],
       [checkpoint.awaited ? "Job" : "Child", child_id && link("executions", child_id)],
     ])}
     ${hasValue(checkpoint) && codeBlock("Value", showJson(value ?? null, 2))}
@@ -99,19 +103,22 @@ function checkpointTable(execution, checkpoints) {
       !one.limits &&
       one.status === "pending" &&
       endSleepButton(execution, one.name),
-    replayable && dialogButton("Replay from", one.name, () => replayFromDialog(id, one.name)),
+    replayable &&
+      dialogButton("Replay from", one.title ?? "", () => replayFromDialog(id, one.name, one.title)),
     continuable &&
-      (!one.name.startsWith("$") || TIME_LIMIT.test(one.name)) &&
-      dialogButton("Continue from", one.name, () => continueDialog(execution, one.name)),
-    dialogButton("Details", `of checkpoint ${one.name}`, () => checkpointDialog(one)),
+      (one.title === one.name || one.shown_kind === "timeout") &&
+      dialogButton("Continue from", one.title ?? "", () =>
+        continueDialog(execution, one.name, one.title),
+      ),
+    dialogButton("Details", `of checkpoint ${one.title}`, () => checkpointDialog(one)),
   ];
   return table("Checkpoints", checkpoints, (one) => one.name, [
     {
       title: "Name",
       kind: "checkpoint",
-      cell: (one) => html`<span title=${one.name}>${one.name}</span>`,
+      cell: (one) => html`<span title=${one.title}>${one.title}</span>`,
     },
-    { title: "Kind", cell: (one) => one.kind },
+    { title: "Kind", cell: (one) => one.shown_kind },
     {
       title: "Status",
       cell: ({ status }) => badge(status === "pending" && finished_at ? "abandoned" : status),
@@ -137,7 +144,8 @@ export function Checkpoints({ execution }) {
   const query = { order: newest ? "newest" : "oldest", contains: search || null, cursor };
   /** @type {Polled<Api.CheckpointList>} */
   const polled = usePoll(
-    () => get(path`v1/executions/${id}/checkpoints`, { ...query, limit: PAGE_ROWS }),
+    () =>
+      get(path`v1/executions/${id}/checkpoints`, { ...query, show: "titled", limit: PAGE_ROWS }),
     [id, query],
     execution.finished_at ? 10_000 : 2_000,
   );
@@ -159,7 +167,9 @@ export function Checkpoints({ execution }) {
     }`;
   return html`<${Card} title="Checkpoints" aside=${aside}>
     ${loaded(polled, ({ checkpoints, cursor: next }) => [
-      checkpoints.length ? checkpointTable(execution, checkpoints) : empty("No checkpoint matches"),
+      checkpoints.length
+        ? checkpointTable(execution, checkpoints)
+        : empty(search ? "No checkpoint matches" : "No step is stored"),
       pager("checkpoints", next),
     ])}
   <//>`;

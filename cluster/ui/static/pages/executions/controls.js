@@ -93,10 +93,10 @@ async function replay(id, checkpoint) {
  * @param {string} id
  * @param {string} name
  */
-export function replayFromDialog(id, name) {
+export function replayFromDialog(id, name, shown = name) {
   const submit = () => replay(id, name);
   return formDialog(
-    { title: `Replay from checkpoint ${name}?`, confirm: "Replay", danger: true, submit },
+    { title: `Replay from checkpoint ${shown}?`, confirm: "Replay", danger: true, submit },
     html`<p>
       This discards that checkpoint and all later ones. Their steps run again, with new idempotency
       keys, and their messages become unread. It cannot be undone.
@@ -108,7 +108,7 @@ export function replayFromDialog(id, name) {
  * @param {Api.ExecutionView} execution
  * @param {string} [name] Without it, the new job goes on from the end.
  */
-export function continueDialog({ execution_id: id, pinned_to }, name) {
+export function continueDialog({ execution_id: id, pinned_to }, name, shown = name) {
   const sendOnce = sendingOnce();
   /** @param {Record<string, string>} values */
   async function submit({ version }) {
@@ -118,7 +118,7 @@ export function continueDialog({ execution_id: id, pinned_to }, name) {
     navigate(href("executions", created.execution_id));
     return ["Submitted a new job.", ...(created.warnings ?? [])].join(" ");
   }
-  const title = name ? `Continue from checkpoint ${name}?` : "Continue as a new job?";
+  const title = name ? `Continue from checkpoint ${shown}?` : "Continue as a new job?";
   return formDialog({ title, confirm: "Submit job", submit }, [
     html`<p>
       This submits a new job with ${name ? "the checkpoints before that one" : "these checkpoints"},

@@ -51,6 +51,7 @@ function details(execution, job) {
     finished_at,
     state,
     checkpoints = 0,
+    internal_records = 0,
     unread_messages = 0,
   } = execution;
   const waits = state === "scheduled" || state === "retry" || Boolean(execution.waiting_for);
@@ -64,7 +65,7 @@ function details(execution, job) {
     ${!finished_at && html`<${Waiting} execution=${execution} waits=${waits} />`}
     <div class="card body">${summary(execution, job.data)}</div>
     ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
-    ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
+    ${checkpoints + internal_records > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
     ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
     <${Card} title=${attempts.some((one) => one.resumption) ? "Attempts and resumptions" : "Attempts"}>
       ${attempts.length ? html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
@@ -98,6 +99,7 @@ function summary(execution, job) {
       workflow_id &&
         html`<a href=${href("workflows", workflow_id, { step: execution.step })}>${execution.step ?? workflow_id}</a>`,
     ],
+    ["Continues", execution.continued_from && link("executions", execution.continued_from)],
     ["Called by", execution.parent_id && link("executions", execution.parent_id)],
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],

@@ -22,7 +22,8 @@ export function dueAt({ waiting_for, due_at }) {
 }
 
 /** @param {Api.Wait} wait */
-function waitText({ kind, name, message, limits }) {
+function waitText({ kind, name, message, limits, title }) {
+  if (title) return title;
   if (limits) return `the limits of “${name}”`;
   if (kind === "snooze") return "its snooze";
   return kind === "receive" ? `message “${message}”` : `${kind} “${name}”`;

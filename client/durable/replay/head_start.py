@@ -1,0 +1,63 @@
+"""Resumes a run that is slow to replay ahead of a deadline, so that its limit ends in time.
+
+A replay repeats all work outside durable calls. If that took 50 s in this run, the execution
+resumes a little over 50 s before its deadline, and then waits for the rest in its worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.writers import RunWriter
+from timeball.client.messages import digest_of
+from timeball.client.messages.internal_records import DEADLINE_MESSAGE, RESUME
+
+_MIN_S, _MAX_S = 2, 300
+"""A faster replay gets no head start, and none gets more."""
+_MARGIN_S = 5
+
+
+class HeadStart:
+    """Measures one lease's time outside calls. `waits` are names of checkpoints, of any kind."""
+
+    def __init__(self, writer: RunWriter, table: CheckpointTable) -> None:
+        self._writer, self._table = writer, table
+        self._outside_s, self._since_s, self._calls = 0.0, table.began_s, 0
+
+    def add_call(self, change: int) -> None:
+        """Count a call that begins (1) or ends (-1) work that a replay skips."""
+        now_s = self._writer.clock()
+        if not self._calls:
+            self._outside_s += now_s - self._since_s
+        self._since_s = now_s
+        self._calls += change
+
+    def is_too_late_to_suspend(self, waits: Iterable[str]) -> bool:
+        """Whether a replay would not be over by the first deadline."""
+        length_s = self._length_s()
+        return length_s > 0 and -_MARGIN_S < self._first_deadline(waits)[0] <= length_s + _MARGIN_S
+
+    def queue_resumption(self, waits: Iterable[str]) -> list[str]:
+        """Queue the wait that resumes the run early, if it needs one. Return its name."""
+        if not (length_s := self._length_s()):
+            return []
+        left_s, deadline = self._first_deadline(waits)
+        name = f"{RESUME}{digest_of(deadline)}-{length_s}"
+        if not length_s < left_s < math.inf or self._table.is_settled(name):
+            return []
+        timeout_ms = int(1_000 * (left_s - length_s))
+        self._table.add_fact(name, "receive", message=DEADLINE_MESSAGE, timeout_ms=timeout_ms)
+        return [name]
+
+    def _length_s(self) -> int:
+        """It is rounded up, so that most runs of an execution share one record."""
+        replay_s = self._outside_s + (0 if self._calls else self._writer.clock() - self._since_s)
+        if replay_s < _MIN_S or not self._writer.can_watch:
+            return 0
+        return _MARGIN_S * (math.ceil(min(replay_s, _MAX_S) / _MARGIN_S) + 1)
+
+    def _first_deadline(self, waits: Iterable[str]) -> tuple[float, str]:
+        ends_s, now_s = self._table.deadlines_s, self._writer.clock()
+        return min(((ends_s[x] - now_s, x) for x in waits if x in ends_s), default=(math.inf, ""))

@@ -1,0 +1,99 @@
+"""Declares the records that Timeball stores among a task's checkpoints, and says them in words.
+
+Their names start with "$", which the name of a durable call cannot. A constant that ends in "-" is
+a prefix. They are stored, so none may change. Decision 0043 says how a replay uses them.
+The state machine cannot import this module, and repeats the names on which it acts.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+# Shown to users; see `in_words`.
+RESTART_CHECKPOINT = "$restart"  # the value of the last restart
+CLEANUP_CHECKPOINT = "$cleanup"  # later checkpoints belong to the clean-up
+DEADLINE = "$deadline-"  # the end of a time limit; `time_limit_key` follows for a `run.timeout`
+PATCH = "$patch-"  # an answer of `run.patched`
+NEXT = "$next-"  # a receive that replaces one whose message was skipped or rejected
+AGAIN = "$again-"  # an interrupted wait that begins again in a `finally` block
+PREDECESSOR = "$predecessor"  # the wait for the job that had this job's key
+
+# Left out.
+CONTINUED_CHECKPOINT = "$continued"  # its value has the original's id as "from"
+ENDED_PREFIX = "$ended-"  # the block of a time limit has finished in time
+EXPIRED = "$expired-"  # a time limit has expired, and the task went on
+RESUME = "$resume-"  # when a slow replay must begin, to be over by a deadline
+CANCELLED = "$cancelled-"  # these calls were cancelled
+CUT_SHORT = "$interrupted"  # the job was cancelled during its first checkpoint
+ORDER = "$order"  # also a prefix: the order in which the task has seen concurrent outcomes
+FIRST = "$first-"  # the winner of a `run.first`
+REPEATS = "$repeats-"  # a name is used again with other arguments
+EXACT = "$exact-"  # hashes of the arguments that a call's hash leaves out
+TRIED = "$tried-"  # a call has used its idempotency key, and has raised
+FAILED = "$failed-"  # a call has raised while other branches went on
+ENQUEUED = "$enqueued-"  # the responses to enqueues and other changes
+RENEWAL = "$renewal-"  # a later lease has paid for an acquisition again
+SKIP = "$skip-"  # listens for an operator's request to skip a message
+REJECTED = "$rejected-"  # the rejection of a request of the wrong type
+KEPT = "$kept-"  # a reply from before the last restart
+
+# Names of writes and calls that create no record.
+STREAMS_CHECKPOINT = "$streams"  # adds to streams
+WATCH_CHECKPOINT = "$watch"  # asks which waits have ended
+SURPLUS = "$surplus-"  # a call beyond the place where an earlier run has expired
+CHANGE = "$change-"  # an enqueue or another change that a replay holds back
+
+# The messages of Timeball's own receives. Nobody may send them.
+DEADLINE_MESSAGE = "$deadline"  # never arrives, so its receive times out
+CLOSE_MESSAGE = "$close"  # closes the inbox if it is empty
+REPLY_MESSAGE = "$reply/"  # before "EXECUTION/MESSAGE": ends when that request has its outcome
+
+_FIXED_WORDS = {
+    RESTART_CHECKPOINT: ("restart", "the last restart"),
+    CLEANUP_CHECKPOINT: ("cancel", "the clean-up begins"),
+    PREDECESSOR: ("wait_for", "the job that had its key"),
+}
+
+
+def is_internal(name: str) -> bool:
+    """Whether a checkpoint is one of Timeball's records rather than a step of the task."""
+    return name[:1] == "$"
+
+
+def is_reserved_message(name: str) -> bool:
+    """Whether one of Timeball's own receives could take a message of this name."""
+    return name in (DEADLINE_MESSAGE, CLOSE_MESSAGE) or name.startswith(REPLY_MESSAGE)
+
+
+def in_words(name: str, kind: str, message: str, value: Any = None) -> tuple[str, str] | None:
+    """Return a checkpoint's kind and name as a user knows them; None if it is left out.
+
+    Only the title of a patch needs the `value`.
+    """
+    if not is_internal(name):
+        if message == CLOSE_MESSAGE:
+            return "close_inbox", name
+        return "ask" if message.startswith(REPLY_MESSAGE) else kind, name
+    if name.startswith(DEADLINE) and ":" in name:
+        return "timeout", f"time limit {name.removeprefix(DEADLINE).rpartition(':')[0]!r}"
+    if name.startswith(PATCH):
+        match value:
+            case [patch, _, is_new, *_]:
+                return "patched", f"patch {patch!r}: {'new' if is_new else 'old'} code"
+        return "patched", "a patch"
+    if name.startswith(NEXT):
+        return kind, f"the next message {message!r}"
+    if name.startswith(AGAIN):
+        return kind, f"the interrupted {kind}, again"
+    return _FIXED_WORDS.get(name)
+
+
+def wait_in_words(name: str, kind: str, message: str) -> str:
+    """Say what a wait is for; "" if the name of its step or of its message says it."""
+    if is_internal(name) and (words := in_words(name, kind, message)):
+        return words[1]
+    if message.startswith(REPLY_MESSAGE):
+        return f"the reply to {name.replace(' wait', '', 1)!r}"
+    if name.startswith(RENEWAL):
+        return "the limits of a step that runs again"
+    return "a time limit" if message == DEADLINE_MESSAGE else ""

@@ -1,0 +1,121 @@
+"""A time limit judges messages by their arrival and ends in time, however its block is replayed."""
+
+import asyncio
+
+import anyio
+import pytest
+
+from support.tasks.replays import HOUR, MINUTE, result_of, started
+from support.tasks.time_limits import expires, stored_limit, timeout
+from timeball.client import InvalidRequest, TaskFailed, current_execution, task
+
+
+def signing(form):
+    @task
+    def plain() -> bool:
+        run = current_execution()
+        try:
+            with run.sync.timeout("signing", HOUR):
+                for person in ("ann", "bob"):
+                    run.sync.receive(person)
+        except TimeoutError:
+            return False
+        return True
+
+    async def body(run):
+        async def block():
+            await run.receive("ann")
+            if form == "first":
+                await run.first(run.receive("eve"), run.receive("bob"))
+            else:
+                await run.receive("bob")
+
+        is_signed = not await expires(timeout if form == "asyncio" else stored_limit, 3_600, block)
+        assert await run.checkpoint("outcome", bool, is_signed) == is_signed
+        await run.sleep("replay", HOUR)
+        return is_signed
+
+    return plain if form == "plain" else body
+
+
+@pytest.mark.parametrize("form", ["async", "first", "asyncio", "plain"])
+@pytest.mark.parametrize("is_in_time", [True, False])
+async def test_every_message_that_arrived_in_time_counts_although_no_worker_ran(form, is_in_time):
+    async with started(signing(form)) as execution:
+        await asyncio.sleep(1)
+        await execution.client.pause_queue("default")
+        await execution.send("ann")
+        await execution.cluster.advance(minutes=1 if is_in_time else 61)
+        await execution.send("bob")
+        await execution.cluster.advance(hours=2)
+        await execution.client.resume_queue("default")
+        assert await execution.result() is is_in_time
+        view = await execution.view()
+    assert view.unread_messages == (not is_in_time)
+    assert view.attempts_used == 1
+
+
+@pytest.mark.parametrize("limit", [stored_limit, timeout])
+@pytest.mark.parametrize("slow", ["inside", "before"])
+async def test_a_limit_ends_in_time_although_its_block_is_slow_to_replay(limit, slow):
+    async def body(run):
+        async def block():
+            await asyncio.sleep(50 * (slow == "inside"))
+            await run.checkpoint("ask", asyncio.sleep, 0)
+            await run.receive("reply")
+
+        await asyncio.sleep(50 * (slow == "before"))
+        return await expires(limit, 600, block)
+
+    async with started(body, timeout_ms=55_000) as execution:
+        assert await execution.result()
+        assert 0 <= execution.elapsed.total_seconds() - 600 - 50 * (slow == "before") < 2
+
+
+async def test_a_message_cannot_have_an_internal_name():
+    async def body(run):
+        async with run.timeout("signing", HOUR):
+            return await run.receive("signature")
+
+    async with started(body) as execution:
+        await asyncio.sleep(1)
+        for name in ("$deadline", "$close", "$reply/1/1/id"):
+            with pytest.raises(InvalidRequest, match="reserved"):
+                await execution.send(name)
+        await execution.send("$5 coupon")
+        await execution.send("signature", "ann")
+        assert await execution.result() == "ann"
+
+
+async def extended_timeout(before, after):
+    async with asyncio.timeout(100) as limit:
+        await before()
+        limit.reschedule(limit.when() + 200)
+        await after()
+
+
+async def extended_scope(before, after):
+    with anyio.fail_after(100) as scope:
+        await before()
+        scope.deadline += 200
+        await after()
+
+
+@pytest.mark.parametrize("extended", [extended_timeout, extended_scope])
+async def test_a_deadline_cannot_be_moved_after_a_suspension(extended):
+    async def body(run):
+        await extended(lambda: run.sleep("pause", MINUTE), lambda: run.receive("reply"))
+
+    with pytest.raises(TaskFailed, match=r"CheckpointError: .* is moved .*run\.timeout"):
+        await result_of(body)
+
+
+@pytest.mark.parametrize("extended", [extended_timeout, extended_scope])
+async def test_a_deadline_that_is_moved_before_a_suspension_holds(extended):
+    async def body(run):
+        with pytest.raises(TimeoutError):
+            await extended(lambda: run.sleep("short", 1_000), lambda: run.receive("reply"))
+
+    async with started(body) as execution:
+        await execution.result()
+        assert round(execution.elapsed.total_seconds()) == 300
