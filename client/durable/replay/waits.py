@@ -522,7 +522,7 @@ class Waits:
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[HandlerTimer]) -> None:
         deadlines = self._interruptions.queue_deadlines(timers)
-        deadlines += self._head_start.queue_resumption([*self.activity.waiting_names(), *deadlines])
+        deadlines += self._head_start.queue_resumption(deadlines + self.activity.waiting_names())
         self.before_suspending()
         order = self.sequencer.order
         if self._table.collect_facts() or self._decision.has_written or not order.is_as_delivered:

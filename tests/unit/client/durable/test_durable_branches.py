@@ -212,7 +212,10 @@ async def async_form(run):
 
 
 async def unannotated(run):
-    await run.checkpoint("point", lambda: Point(1))
+    class Local(Point):
+        """No other worker could find this class by its name."""
+
+    await run.checkpoint("point", lambda: Local(1))
 
 
 async def too_large(run):
@@ -243,7 +246,7 @@ async def restart_after_follow_up(run):
         (forgotten_but_kept, "'pause' was never awaited"),
         (blocking_form, "write `await run.sleep`"),
         (async_form, "write run.sync.sleep"),
-        (unannotated, "this Point would arrive as dict"),
+        (unannotated, "this Local would arrive as dict"),
         (too_large, "set TIMEBALL_STORE"),
         (first_of_a_checkpoint, "first takes one or more calls of receive"),
         (forgotten_first, "'a' was never awaited"),

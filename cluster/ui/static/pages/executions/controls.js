@@ -24,7 +24,8 @@ const NOT_REPLAYED = {
  * @param {Api.JobView | undefined} job
  */
 export function executionControls(execution, job) {
-  const { execution_id: id, state, finished_at, workflow_id, queue, checkpoints = 0 } = execution;
+  const { execution_id: id, state, finished_at, workflow_id, queue } = execution;
+  const stored = (execution.checkpoints ?? 0) + (execution.internal_records ?? 0);
   if (workflow_id && (finished_at || !execution.step)) {
     return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
   }
@@ -32,7 +33,7 @@ export function executionControls(execution, job) {
     const possible = canSteer(queue) && job && !execution.cancel_requested;
     const version = execution.pinned_to;
     const waits = execution.waiting_for ?? [];
-    const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
+    const durable = waits.length > 0 || stored > 0 || Boolean(execution.unread_messages);
     return [
       can("submit", queue) &&
         durable &&
@@ -57,7 +58,7 @@ export function executionControls(execution, job) {
   if (state === "dead" && can("operate", queue)) repeat = () => replay(id);
   else if (can("submit", queue) && job?.timetable && job.state === "active")
     repeat = () => trigger(job);
-  const resumes = state === "dead" && can("operate", queue) && checkpoints > 0;
+  const resumes = state === "dead" && can("operate", queue) && stored > 0;
   const copyable = can("submit", queue) && job && !job.step_count;
   return [
     repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
@@ -65,11 +66,11 @@ export function executionControls(execution, job) {
     canSteer(queue) &&
       job &&
       !job.step_count &&
-      checkpoints > 0 &&
+      stored > 0 &&
       dialogButton("Continue", "", () => continueDialog(execution)),
     canSteer(queue) &&
       state === "dead" &&
-      checkpoints > 0 &&
+      stored > 0 &&
       !job?.timetable &&
       dialogButton("Cancel children", "", () => cancelChildrenDialog(execution.job_id)),
   ];
