@@ -12,23 +12,6 @@ from timeball.client.cli import output
 
 T = TypeVar("T")
 
-_SELECTORS = frozenset(
-    [
-        "--queue",
-        "--task",
-        "--tag",
-        "--state",
-        "--job",
-        "--workflow",
-        "--worker",
-        "--error-type",
-        "--key",
-        "--exec",
-        "--http",
-    ]
-)
-"""These say what a command acts on, so a repeat means both. Any other may override a default."""
-
 
 def check_repeats(command: click.Command, args: Sequence[str]) -> None:
     """Apply `last_value` to each single option of a command line, also those of subcommands."""
@@ -52,10 +35,8 @@ def check_repeats(command: click.Command, args: Sequence[str]) -> None:
 
 
 def last_value(option: str, values: Sequence[T]) -> T:
-    """Return the value that applies. If others differ, warn or raise `click.UsageError`."""
+    """Return the value that applies. Others only warn, since scripts override their defaults."""
     if any(each != values[-1] for each in values):
-        if option in _SELECTORS:
-            raise click.UsageError(f"{option} takes one value here: run the command once for each")
         output.warn(f"{option} is given more than once, and only its last value applies")
     return values[-1]
 

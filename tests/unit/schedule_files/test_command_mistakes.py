@@ -52,9 +52,9 @@ async def test_worker_warns_of_a_misspelled_declared_queue(caplog, declared, war
 @pytest.mark.parametrize(
     ("words", "code", "expected"),
     [
-        ("job list --queue a --queue b", 2, "--queue takes one value"),
-        ("job cancel --yes --task=a --task b", 2, "--task takes one value"),
-        ("limits pause tenant --key a --key b", 2, "--key takes one value"),
+        ("job list --queue a --queue b", 1, "--queue is given more than once"),
+        ("job cancel --yes --task=a --task b", 0, "--task is given more than once"),
+        ("limits pause tenant --key a --key b", 1, "--key is given more than once"),
         ("job list --limit 1 --limit 2", 0, "--limit is given more than once"),
         ("job rerun 1 --arg a=1 --arg a=2", 1, "--arg a is given more than once"),
     ],
@@ -66,3 +66,8 @@ def test_repeated_option_drops_no_value_silently(words, code, expected):
 @pytest.mark.usefixtures("cluster")
 def test_option_may_repeat_its_value():
     assert "--tag" not in run("job list --tag a --tag a")
+
+
+def test_script_may_override_its_default_queue(cluster):
+    run("job create --queue default --queue mail")
+    assert cluster.client().queue("mail").scheduled == 1
