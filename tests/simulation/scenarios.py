@@ -349,6 +349,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "declined-job-returns-to-its-code": (DEPLOYS, {"declined_spins"}),
     "any-job-is-a-leftover": (DRAINS, {"draining_begins"}),
     "in-charge-draining-declares": (DRAINS, {"draining_declares"}),
+    "in-charge-earlier-wins": (DRAINS, {"declared_task_undone"}),
     "restart-value-keeps-the-pin": (DEPLOYS, {"declined_pinned"}),
     "child-has-no-version": (DEPLOYS, {"pinned"}),
     "ended-run-is-still-counted": (DEPLOYS, {"pinned_count"}),

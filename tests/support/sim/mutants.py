@@ -55,6 +55,7 @@ _OTHERS = (
     "any-job-is-a-leftover",
     "restart-value-keeps-the-pin",
     "in-charge-draining-declares",
+    "in-charge-earlier-wins",
     "lost-batch-uses-every-attempt",
     "failed-call-fails-every-job",
     "batch-mixes-keys",

@@ -121,8 +121,10 @@ class DeployWorkload:
         self._declared_s = 0.0
         self._declarers: list[str] = []
         """The versions whose declarations have been in effect, in order."""
-        self._is_handed_over = False
-        """Whether the operator has sent a drain or a resume, which may restore a declaration."""
+        self._order: tuple[str, ...] = ()
+        """The versions, with the one that was last deployed or resumed first."""
+        self._resumes: Counter[str] = Counter()
+        """By version, the resumes that were sent and have not made it the latest."""
         self._was_draining: set[str] = set()
         """The draining versions before the entry that is being checked."""
         self._misfits: set[int] = set()
@@ -160,6 +162,7 @@ class DeployWorkload:
             return
         self._index, self._state = index, state
         self._terms.add(term)
+        self._follow_order(state.declarations.versions.order.get("deployed", ()))
         self._follow_declaration(state.declarations.tasks.named("order").get(DEPLOYED))
         for one in applied.touched:
             if isinstance(one, Execution) and one.job.queue == DEPLOYED:
@@ -170,6 +173,20 @@ class DeployWorkload:
         """Whether a version was draining throughout the entry."""
         name = f"deployed@{version}"
         return name in self._was_draining and name in self._state.draining_versions
+
+    def _follow_order(self, order: tuple[str, ...]) -> None:
+        """Only a resume lets a known version overtake another."""
+        before, self._order = self._order, order
+        for place, name in enumerate(before):
+            if not set(before[:place]) <= set(order[: order.index(name)]):
+                self._resumes[name] -= 1
+                if self._resumes[name] < 0:
+                    self.around.violated(f"version_overtakes: {name} was not resumed")
+
+    def _yields(self, former: str, version: str) -> bool:
+        """Whether a version's declaration may be replaced at once by an earlier declaration."""
+        old, new, order = f"deployed@{former}", f"deployed@{version}", self._order
+        return old in self._was_draining or (new in order and old not in order[: order.index(new)])
 
     def _follow_declaration(self, new: TaskDeclaration | None) -> None:
         old, now_s = self._declared, self.around.loop.time()
@@ -182,8 +199,13 @@ class DeployWorkload:
         self._declarers.append(version)
         if self._is_draining(version):
             self.around.violated(f"draining_declares: version {version} has declared its task")
-        is_held = now_s - self._declared_s < HOLD_S / 2 and not self._is_handed_over
-        if old and new.fingerprint in old.superseded and is_held:
+        is_held = now_s - self._declared_s < HOLD_S / 2
+        if (
+            old
+            and new.fingerprint in old.superseded
+            and is_held
+            and not self._yields(*self._declarers[-2:])
+        ):
             self.around.violated("declared_task_undone: an older worker has undone a declaration")
         self._declared, self._declared_s = new, now_s
 
@@ -272,7 +294,6 @@ class DeployWorkload:
         rng, client = self.rng, self._client
         version = f"deployed@{rng.choice(VERSIONS)}"
         if rng.random() >= MOVES:
-            self._is_handed_over = True
             await rng.choice([client.drain_version, self._resume])(version)
             return
         if rng.random() < 0.2:
@@ -286,6 +307,7 @@ class DeployWorkload:
     async def _resume(self, name: str) -> None:
         """A version that starts meanwhile may replace the restored declaration at once."""
         version, before = name.partition("@")[2], len(self._declarers)
+        self._resumes[name] += 1
         has_declared = version in self._declarers
         warnings = (await self._client.resume_version(name)).warnings
         if has_declared and not warnings and version not in self._declarers[before - 1 :]:
