@@ -208,6 +208,15 @@ class StoreCalls(BaseClient):
             return item
         return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
 
+    async def _as_if_stored(self, request: messages.Request) -> Any:
+        """Return a request with references in place of its large values, but upload nothing."""
+        if not needs_store(body := encode_request(request)) or not (
+            store := await self._find_store()
+        ):
+            return request
+        inline_bytes = _inline_bytes(store, fields := references.fields_of(body))
+        return Extraction(moves=True, escapes=True, inline_bytes=inline_bytes).request(fields)
+
     async def _move_values(
         self, fields: Mapping[str, msgspec.Raw], escapes: bool, by_ms: int, is_private: bool = False
     ) -> dict[str, Any] | None:
@@ -225,8 +234,7 @@ class StoreCalls(BaseClient):
             return None if changed == fields else changed
         store, info = usable
         self._max_request_ms = store.keep_ms // 2
-        is_too_large = sum(map(len, fields.values())) > _MAX_INLINE_REQUEST_BYTES
-        inline_bytes = SMALL_VALUE_BYTES if is_private or is_too_large else store.inline_bytes
+        inline_bytes = SMALL_VALUE_BYTES if is_private else _inline_bytes(store, fields)
         found = Extraction(moves=True, escapes=escapes, inline_bytes=inline_bytes)
         access = self._access(store, self._give_up_policy(by_ms))
         await self._warn_if_foreign(access, info)
@@ -373,3 +381,8 @@ async def persistently(
         await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
         failures += 1
         check(bool(client._store_health.problems))
+
+
+def _inline_bytes(store: Store, fields: Mapping[str, msgspec.Raw]) -> int:
+    is_too_large = sum(map(len, fields.values())) > _MAX_INLINE_REQUEST_BYTES
+    return SMALL_VALUE_BYTES if is_too_large else store.inline_bytes

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import segment
+from timeball.client.api.stored_values import StoreCalls
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 
-class VersionCalls(BaseClient):
+class VersionCalls(StoreCalls):
     """The version methods of `Client`. A version is named `APP@VERSION`, such as "shop@1.4".
 
     The `warnings` of a response say if no current worker has the version.
@@ -24,6 +27,8 @@ class VersionCalls(BaseClient):
         self, check: messages.DeclarationsCheck
     ) -> list[messages.DeclarationResult]:
         """Return what declarations would do. Unlike a dry run, this needs only the role `read`."""
+        if check.schedules is not None:
+            check = replace(check, schedules=await self._as_if_stored(check.schedules))
         path, body = "/v1/declarations/check", encode_request(check)
         call = HttpCall("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results

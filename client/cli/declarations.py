@@ -16,6 +16,7 @@ from timeball.client.errors import Conflict, MethodNotAllowed, NotFound, Permiss
 from timeball.client.messages import (
     DeclarationResult,
     DeclarationsCheck,
+    DeclaredLimit,
     QueueDeclarations,
     ScheduleDeclaration,
     TaskDeclarations,
@@ -100,11 +101,16 @@ class _Checker:
 
     def __init__(self, client: Client) -> None:
         self._check = client.check_declarations
+        self._limits: tuple[DeclaredLimit, ...] = ()
 
     async def declare_schedules(self, request: ScheduleDeclaration) -> list[DeclarationResult]:
-        return await self._check(DeclarationsCheck(schedules=request))
+        """The limits are sent again, because the costs must fit the new ones."""
+        limits = QueueDeclarations(limits=self._limits)
+        results = await self._check(DeclarationsCheck(schedules=request, queues=limits))
+        return results[: len(results) - len(self._limits)]
 
     async def declare_queues(self, request: QueueDeclarations) -> list[DeclarationResult]:
+        self._limits = request.limits or ()
         return await self._check(DeclarationsCheck(queues=request))
 
     async def declare_tasks(self, request: TaskDeclarations) -> list[DeclarationResult]:

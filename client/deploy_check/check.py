@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from timeball.client.api.client import Client
 from timeball.client.api.current import working_with
+from timeball.client.definitions.headers import is_call
 from timeball.client.definitions.sensitive import names_in
 from timeball.client.deploy_check.new_code import NewCode, check_arguments
 from timeball.client.deploy_check.report import Findings, JobReport, Sampled, Verdict, generalized
@@ -57,7 +58,9 @@ async def check_jobs(
     """
     code = NewCode(found, [each async for each in client.tasks(consistency="strong")])
     check = _Check(client, found, code)
-    runs = [run async for run in check.scan_jobs(pruned)]
+    redeclared = {*periodic_tasks(found.tasks, found.modules).names, *pruned}
+    runs = [run async for run in check.scan_jobs(redeclared)]
+    await check.scan_schedules(redeclared)
     await check.scan_waiting_steps()
     check.report.runs = len(runs)
     if replay is not None:
@@ -71,16 +74,16 @@ class _Check:
         self.report, self.findings = JobReport(), Findings()
         self._client, self._found, self._code = client, found, code
 
-    async def scan_jobs(self, pruned: Collection[str]) -> AsyncIterator[_Run]:
+    async def scan_jobs(self, redeclared: Collection[str]) -> AsyncIterator[_Run]:
         """Check each job's task and arguments. Yield those that fit and have checkpoints."""
-        periodic = periodic_tasks(self._found.tasks, self._found.modules)
-        redeclared = {*periodic.names, *pruned}
         async for job in self._client.search_executions(
             state="unfinished", page_size=MAX_BATCH, consistency="strong"
         ):
             if self._code.stays_with_its_app(job):
+                if verdict := self._code.if_renamed(job):
+                    self.findings.add(job.queue, job.task, job.execution_id, verdict)
                 continue
-            task = self._code.tasks.get((job.queue, job.task))
+            task = self._code.task(job.queue, job.task)
             verdict = None if task else self._code.without_task(job.queue, job.task, job.app)
             if not (task or verdict) or _escapes_new_code(job, redeclared):
                 continue
@@ -105,6 +108,22 @@ class _Check:
             verdict = Verdict("warning", f"{doubt}: {verdict.detail}")
         self.findings.add(run.queue, run.task, run.execution_id, verdict)
 
+    async def scan_schedules(self, redeclared: Collection[str]) -> None:
+        """Check the calls that no pending run shows: those of workflows and paused schedules."""
+        async for view in self._client.schedules(page_size=MAX_BATCH):
+            job, calls = view.job, []
+            if job.step_count:
+                with suppress(NotFound):
+                    steps = (await self._client.job(job.job_id, show_sensitive=False)).steps or {}
+                    calls = [(x.get("queue", "default"), x.get("payload")) for x in steps.values()]
+            elif view.state != "active" and view.name not in redeclared:
+                calls = [(job.queue, job.payload)]
+            for queue, call in calls:
+                if is_call(call) and (verdict := self._code.judge(queue, call["task"], call)):
+                    if view.state != "active" and verdict.severity == "error":
+                        verdict = Verdict("warning", f"once it is resumed: {verdict.detail}")
+                    self.findings.add(queue, call["task"], job.job_id, verdict)
+
     async def scan_waiting_steps(self) -> None:
         """Check the tasks of the steps that have no job yet. The API hides their payloads."""
         async for listed in self._client.workflows(state="running", page_size=MAX_BATCH):
@@ -112,7 +131,7 @@ class _Check:
                 workflow = await self._client.workflow(listed.workflow_id, state="waiting")
                 for step in workflow.steps.values():
                     key = step.queue, step.task
-                    if key not in self._code.tasks and (verdict := self._code.without_task(*key)):
+                    if not self._code.task(*key) and (verdict := self._code.without_task(*key)):
                         self.findings.add(*key, listed.workflow_id, verdict)
 
     async def replay(self, runs: list[_Run], options: ReplayOptions) -> None:
@@ -165,7 +184,8 @@ class _Check:
             if error.detail.startswith("no route "):  # an older node, where no run can be checked
                 raise
             return [Verdict("unchecked", f"the run cannot be read: {error.detail}")]
-        task = self._code.tasks[run.queue, run.task]
+        task = self._code.task(run.queue, run.task)
+        assert task is not None
         return await replayer.check(task, delivery, snoozes="snooze" in run.place)
 
 

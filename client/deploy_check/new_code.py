@@ -24,15 +24,38 @@ class NewCode:
     """The tasks that are about to be deployed, beside those that the cluster knows."""
 
     def __init__(self, found: Discovered, declared: Sequence[TaskView]) -> None:
-        self.tasks = {(x.queue, name): x for x in found.tasks for name in (x.name, *x.aliases)}
+        self._tasks = {(x.queue, name): x for x in found.tasks for name in (x.name, *x.aliases)}
         apps = [*found.apps, *(each.app for each in found.tasks if each.app)]
         self.versions = {f"{app.name}@{app.version}" for app in apps if app.version}
         self._apps = {app.name for app in apps}
         self._modules = {*found.modules, *(each.__module__ for each in found.tasks)}
-        self._queue_of = {name: queue for queue, name in self.tasks}
+        self._queue_of = {name: queue for queue, name in self._tasks}
         self._queues = {each.queue for each in found.tasks}
         self._queues_without_app = {each.queue for each in found.tasks if each.app is None}
         self._declared_apps = {(each.queue, each.name): each.app for each in declared}
+        self._in_any_queue = found.in_any_queue
+        self._is_new_app = bool(apps) and self._apps.isdisjoint(self._declared_apps.values())
+
+    def task(self, queue: str, name: str) -> Task[..., Any] | None:
+        """Return the task that would run a job. One that is declared in `queue` may have moved."""
+        if name in self._in_any_queue and (queue, name) not in self._declared_apps:
+            queue = self._queue_of[name]
+        return self._tasks.get((queue, name))
+
+    def judge(self, queue: str, name: str, payload: Any) -> Verdict | None:
+        """Judge a call that has no job yet."""
+        task = self.task(queue, name)
+        return check_arguments(task, payload) if task else self.without_task(queue, name)
+
+    def if_renamed(self, job: FoundExecution) -> Verdict | None:
+        """Judge a job that stays with its app. A renamed app looks exactly like a new one."""
+        if not (self._is_new_app and self.task(job.queue, job.task)):
+            return None
+        return Verdict(
+            "warning",
+            f"these jobs stay with the workers of app {job.app!r}; if this is that app under a "
+            f"new name, give its workers `--tag of-app:{job.app}`",
+        )
 
     def other_app(self, job: FoundExecution) -> str:
         """Return the app that has enqueued a job, unless it is one of this code's."""
@@ -44,7 +67,7 @@ class NewCode:
         return bool(self.other_app(job)) and job.app == declared_by
 
     def without_task(self, queue: str, name: str, enqueued_by: str = "") -> Verdict | None:
-        """Judge a job whose task is not in `tasks`. Returns None for that of another program."""
+        """Judge a job whose task is missing. Returns None for that of another program."""
         app = enqueued_by if enqueued_by in self._apps else None
         app = self._declared_apps.get((queue, name)) or app
         if not name or (app and app not in self._apps):

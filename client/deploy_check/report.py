@@ -67,7 +67,7 @@ class Findings:
         self._found: dict[tuple[str, ...], Finding] = {}
 
     def add(self, queue: str, task: str, example: str, verdict: Verdict) -> None:
-        """Count a verdict on the execution or workflow with the id `example`."""
+        """Count a verdict on the execution, schedule or workflow with the id `example`."""
         key = verdict.severity, queue, task, generalized(verdict.detail)
         found = self._found.setdefault(key, Finding(verdict.severity, queue, task, verdict.detail))
         found.count += 1

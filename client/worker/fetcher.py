@@ -64,7 +64,7 @@ _CHECK_MS = 10
 _MAX_OFFER_INTERVAL_MS = 1_000
 _OTHER_APP = (
     "running jobs that app %r has enqueued in queue %r. If they are not meant for this app, start a"
-    " worker of that app, or give each app its own queue"
+    " worker of that app, or give each app its own queue. If they are, pass `--tag of-app:%s`"
 )
 
 
@@ -331,7 +331,7 @@ class Fetcher:
         for app in claimed.other_apps:
             if app not in self._logged_apps and len(self._logged_apps) < MAX_BATCH:
                 self._logged_apps.add(app)
-                log.warning(_OTHER_APP, app, self._queue)
+                log.warning(_OTHER_APP, app, self._queue, app)
         most = len(leases) if self._batch_tasks else claim.size
         for surplus in leases[most:]:
             self._reporter.release(surplus)

@@ -136,7 +136,7 @@ class Rosters:
         old, new = self._filed_by.pop(queue, self._plain), self.of(queue)
         if new.replaced or new.shared_tasks:
             self._filed_by[queue] = new
-        if old.shared_tasks != new.shared_tasks:
+        if old.owners != new.owners:
             if self._refile(queue):
                 self._misfiled.add(queue)
             self._renew(lambda claim: claim.queue == queue)

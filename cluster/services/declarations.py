@@ -9,7 +9,7 @@ import msgspec
 from timeball.client.definitions.canonical import digest
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.declarations import REMOVED, Subject, Variant
+from timeball.cluster.state.schema.declarations import REMOVED, Subject, Variant, app_of_module
 from timeball.cluster.state.schema.named_limits import Allowance
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings
 
@@ -45,11 +45,6 @@ def fingerprint_of(limits: QueueSettings | Allowance) -> str:
         return REMOVED
     values = {name: value for name, value in msgspec.structs.asdict(limits).items() if value}
     return digest(msgspec.msgpack.encode(values, order="sorted"))
-
-
-def app_of_module(module: str) -> str:
-    """Return the app in a declaration's `APP/MODULE`, or "" if it has none."""
-    return module.rpartition("/")[0]
 
 
 def may_use_subject(call: ScopedCall, subject: Subject) -> bool:

@@ -6,6 +6,7 @@ task's declaration, which is that of the active version.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from functools import cache, partial
 from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
@@ -18,10 +19,14 @@ from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.roster import Roster
 from timeball.cluster.search.arguments import django_call, outline_of
 from timeball.cluster.services.node import Services
+from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.workflows import WAITING
+from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.worker_profiles import LEFTOVER
+from timeball.cluster.state.schema.workflows import decode_steps
 
 _PAGE: Final = 100
 _EXAMPLES: Final = 10
@@ -51,7 +56,7 @@ async def find_leftovers(services: Services) -> ByVersion:
     rosters = {queue: x for queue, x in scheduler.ready.rosters.items() if x.replaced}
     if any(one not in _scans or _scans[one][0] <= clock() for one in rosters.values()):
         scanned = await _scan(services, scheduler.ready, rosters)
-        until_ms = clock() + len(state.pending) // _REUSED_FROM * 1_000
+        until_ms = clock() + state.backlog // _REUSED_FROM * 1_000
         _scans.update({one: (until_ms, scanned[queue]) for queue, one in rosters.items()})
     found: ByVersion = {}
     for queue, roster in rosters.items():
@@ -63,7 +68,7 @@ async def find_leftovers(services: Services) -> ByVersion:
 async def _scan(
     services: Services, ready: ReadyWork, rosters: dict[str, Roster]
 ) -> dict[str, dict[str, Leftovers]]:
-    """Jobs are listed by id, so none is missed if it is leased or retried meanwhile."""
+    """Steps come before jobs, and jobs are listed by id, so none is missed if it moves on."""
     state, schema_of = services.state, cache(partial(_schema, services.state))
 
     @cache
@@ -76,21 +81,52 @@ async def _scan(
         return {x for one in able for x in one.versions if x in state.draining_versions}
 
     found: dict[str, dict[str, Leftovers]] = {queue: {} for queue in rosters}
+
+    def count(queue: str, task: str, needs: Needs, payload: bytes, *examples: Execution) -> None:
+        for version in versions_for(queue, needs, _is_misfit(payload, schema_of(queue, task))):
+            leftovers = found[queue].setdefault(version, Leftovers())
+            leftovers.count += 1
+            leftovers.examples = [*leftovers.examples, *examples][:_EXAMPLES]
+
+    async for step in _future_steps(services, set(rosters)):
+        if step.queue in rosters and (options := step.options) and options.task:
+            needs = rosters[step.queue].needs((options.requires, options.task), options.app)
+            count(step.queue, options.task, needs, step.payload)
     after: tuple[int, int] | None = (0, 0)
     end = (state.applied_index + 1) * NUMBERED_PER_ENTRY
     while after is not None:
         page = state.list_unfinished(after, end, _PAGE)
         for one in page.items:
-            queue, options = one.job.queue, one.job.options
-            if queue in rosters and options.task and not one.version:
-                is_misfit = _is_misfit(one, schema_of(queue, options.task))
-                for version in versions_for(queue, ready.needs(one), is_misfit):
-                    leftovers = found[queue].setdefault(version, Leftovers())
-                    leftovers.count += 1
-                    leftovers.examples = [*leftovers.examples, one][:_EXAMPLES]
+            if one.job.queue in rosters and (task := one.job.options.task) and not one.version:
+                count(one.job.queue, task, ready.needs(one), payload_of(one), one)
         after = page.next_after
         await services.time_slice.begin()
     return found
+
+
+async def _future_steps(services: Services, queues: set[str]) -> AsyncIterator[NewJob]:
+    """Yield the steps that have no job yet, of the workflows that use one of the queues."""
+    state, time_slice, after = services.state, services.time_slice, ""
+    while jobs := state.recurring.after(after, _PAGE):
+        after = listing_key(jobs[-1])
+        for job in jobs:
+            stored = job.options.workflow
+            if stored and not queues.isdisjoint(stored.queues) and _has_next_run(job):
+                for step in decode_steps(stored.steps):
+                    yield step.job
+                    await time_slice.begin()
+        await time_slice.begin()
+    for workflow in list(state.workflows.by_id.values()):
+        if workflow.counts[WAITING] and not queues.isdisjoint(workflow.queues):
+            for subgraph in list(workflow.subgraphs.values()):
+                for place, step in enumerate(subgraph.graph.steps):
+                    if subgraph.states[place] == WAITING:
+                        yield step.job
+                    await time_slice.begin()
+
+
+def _has_next_run(job: Job) -> bool:
+    return job.recurrence is not None and any(not x.token for x in job.recurrence.live.values())
 
 
 class _Schema(msgspec.Struct, rename="camel"):
@@ -112,9 +148,9 @@ def _schema(state: StateMachine, queue: str, task: str) -> _Schema | None:
         return None
 
 
-def _is_misfit(execution: Execution, schema: _Schema | None) -> bool:
+def _is_misfit(packed: bytes, schema: _Schema | None) -> bool:
     """Compare the names of the arguments, as a worker does before it declines a job."""
-    payload = None if schema is None else outline_of(payload_of(execution))
+    payload = None if schema is None else outline_of(packed)
     args = payload.get("args", {}) if isinstance(payload, dict) else None
     if schema is None or not isinstance(args, dict) or django_call(args):
         return False

@@ -55,6 +55,8 @@ class Discovered:
     modules: list[str] = field(default_factory=list)
     apps: list[App] = field(default_factory=list)
     django_tasks: list[Any] = field(default_factory=list)
+    in_any_queue: set[str] = field(default_factory=set)
+    """The names of the Django tasks that a worker serves in whichever queues it is given."""
     connection: Callable[[], ConnectionSettings] | None = None
     """Reads the cluster in the settings of a Django project."""
 
@@ -219,6 +221,7 @@ def _add_django(found: Discovered, alias: str | None, queues: Sequence[str]) -> 
         if backend is not None:
             tasks = backend.worker_tasks(None if alias else found.django_tasks, queues)
             found.tasks = _distinct([*found.tasks, *tasks])
+            found.in_any_queue = set() if backend.queues else {task.name for task in tasks}
             found.connection = _as_start_error()(backend.connection)
     found.tasks = as_requests(found.tasks)
 

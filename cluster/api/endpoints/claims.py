@@ -31,6 +31,7 @@ from timeball.cluster.api.errors.problems import cluster_full
 from timeball.cluster.api.errors.rejections import request_id_reused
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
+from timeball.cluster.dispatch.claims.needs import APP_TAG
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.buffering import start_within_ms
@@ -102,7 +103,7 @@ class _PendingClaim(Deferred):
                 counts,
                 now_ms,
                 repeated_expiries(leases, counts) if counts else (),
-                _other_apps(leases, self._claim.apps) if self._claim.apps else (),
+                _other_apps(leases, self._claim) if self._claim.apps else (),
                 within_ms,
             ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
@@ -123,11 +124,16 @@ class _PendingClaim(Deferred):
         return True
 
 
-def _other_apps(leases: list[Lease], own: frozenset[str]) -> tuple[str, ...]:
+def _other_apps(leases: list[Lease], claim: ClaimRequest) -> tuple[str, ...]:
     others: tuple[str, ...] = ()
     for lease in leases:
         app = lease.execution.job.options.app
-        if app and app not in own and app not in others:
+        if (
+            app
+            and app not in claim.apps
+            and app not in others
+            and APP_TAG + app not in claim.offered
+        ):
             others += (app,)
     return others
 

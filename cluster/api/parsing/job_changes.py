@@ -28,7 +28,7 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
         "retry": (job.retry, new.retry or DEFAULT_POLICY),
         "timeout_ms": (job.timeout_ms, new.timeout_ms),
     }
-    options = msgspec.structs.asdict(new.options or NO_OPTIONS)
+    options = msgspec.structs.asdict((new.options or NO_OPTIONS).replacing(job.options))
     pairs["steps"] = (job.options.workflow, options.pop("workflow"))
     pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
     return [name for name, (before, after) in pairs.items() if before != after]

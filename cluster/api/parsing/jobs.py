@@ -38,6 +38,7 @@ from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.canonical import canonical_settings
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.named_limits import Allowance
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
@@ -153,6 +154,8 @@ class JobParser:
         self.checksum = 0
         self.debounced: dict[str, Any] | None = None
         """The arguments that a debounce compares, if not those of the payload."""
+        self.planned_limits: dict[str, Allowance] | None = None
+        """See `parse_uses`."""
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
             self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
@@ -305,7 +308,10 @@ class JobParser:
         if spec.deadline_ms:
             self._services.require_level(feature_levels.DEADLINES, "a deadline")
         if spec.limits:
-            options = replace(options, limits=parse_uses(self.call, spec.limits, f"{prefix}limits"))
+            uses = parse_uses(
+                self.call, spec.limits, f"{prefix}limits", planned=self.planned_limits
+            )
+            options = replace(options, limits=uses)
         if spec.batch is not None:
             self._services.require_level(feature_levels.BATCH_JOBS, "a batch job")
         if spec.pin:

@@ -11,7 +11,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.masking import masked_texts
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.named_limits import MAX_COST, LimitKey, LimitUse, Uses
+from timeball.cluster.state.schema.named_limits import MAX_COST, Allowance, LimitKey, LimitUse, Uses
 
 
 def warnings_of_secrets(uses: Sequence[messages.LimitUse], call: object, prefix: str) -> list[str]:
@@ -29,13 +29,19 @@ def warnings_of_secrets(uses: Sequence[messages.LimitUse], call: object, prefix:
 
 
 def parse_uses(
-    call: ScopedCall, uses: Sequence[messages.LimitUse], field: str, *, must_fit: bool = True
+    call: ScopedCall,
+    uses: Sequence[messages.LimitUse],
+    field: str,
+    *,
+    must_fit: bool = True,
+    planned: dict[str, Allowance] | None = None,
 ) -> Uses:
     """Return the uses in order, with the costs of each key added up.
 
     Raises PermissionDenied for a limit that the API key was not given, InvalidRequest for a cost
     that can never fit, and Conflict below the feature level. An undeclared limit is accepted,
     because a deploy may update the program that submits before the worker that declares.
+    `planned` has the declarations that a check before a deploy assumes, by the limit's name.
     """
     call.services.require_level(feature_levels.NAMED_LIMITS, "a named limit")
     costs: dict[LimitKey, int] = {}
@@ -43,6 +49,8 @@ def parse_uses(
         call.require_limit(use.name, f"{field}[{place}].name")
         cost = costs[use.name, use.key] = costs.get((use.name, use.key), 0) + use.cost
         allowance = call.services.state.limits.allowance(use.name, use.key) if must_fit else None
+        if planned and use.name in planned:
+            allowance = _with_overrides(call, use, planned[use.name])
         max_cost = MAX_COST if allowance is None else allowance.max_cost
         if cost > max_cost:
             key = f"key {use.key!r} of " if use.key else ""
@@ -52,3 +60,10 @@ def parse_uses(
                 " once; split the work, or raise the limit",
             )
     return tuple([LimitUse(name, key, cost) for (name, key), cost in sorted(costs.items())])
+
+
+def _with_overrides(call: ScopedCall, use: messages.LimitUse, declared: Allowance) -> Allowance:
+    limits = call.services.state.limits
+    known, of_key = limits.definitions.get(use.name), limits.override(use.name, use.key)
+    allowance = declared if known is None else known.override.over(declared)
+    return allowance if of_key is None else of_key.over(allowance)

@@ -4,7 +4,7 @@ A worker takes a job if all of these hold:
 
 - It has the job's task, the tags that the job requires, and the version that the job is pinned to.
 - Its code has not declined the job's arguments.
-- It belongs to the job's app, if workers of that app have the task too.
+- It belongs to the job's app, if workers of that app have the task and the tags too.
 - Its version is not draining, or the job is pinned to it, or the job is a *leftover*: the app has
   an active version, but no active worker can take the job.
 
@@ -56,9 +56,14 @@ class Profile(NamedTuple):
         return self.apps or frozenset(version.partition("@")[0] for version in self.versions)
 
     @property
+    def plain_tags(self) -> frozenset[str]:
+        """Its tags without those of its versions."""
+        return self.tags.difference(VERSION_TAG + each for each in self.versions)
+
+    @property
     def fleet(self) -> object:
         """Equal for the workers that replace each other in a deploy."""
-        return self.app_names, self.tags.difference(VERSION_TAG + each for each in self.versions)
+        return self.app_names, self.plain_tags
 
     def is_draining(self, draining: Collection[str]) -> bool:
         """Return whether it has one of these versions."""
@@ -124,11 +129,26 @@ class Roster:
     def _sharing_apps(self) -> frozenset[str]:
         return NOTHING.union(*self.shared_tasks.values())
 
+    @cached_property
+    def owners(self) -> set[Profile]:
+        """What decides which app gets a job of a shared task. A routine deploy changes none."""
+        shared = frozenset(self.shared_tasks)
+        return {
+            Profile(tasks, one.plain_tags, one.apps)
+            for one in self._known
+            if one.apps and (tasks := shared & (one.tasks or NOTHING))
+        }
+
+    def _is_owner(self, app: str, needs: Needs) -> bool:
+        """An app may send jobs to another's workers by a tag that its own lack."""
+        tags = tuple(tag for tag in needs[0] if not tag.startswith((UNLIKE_TAG, VERSION_TAG)))
+        return any(app in one.apps for one in self.able((tags, needs[1]), self.owners))
+
     def needs(self, own: Needs, app: str) -> Needs:
         """Add what depends on the workers to the needs of an unpinned execution of `app`."""
         if (needs := self._needs.get((own, app))) is None:
             tags, task = needs = own
-            if app in self.shared_tasks.get(task, ()):
+            if task in self.shared_tasks and self._is_owner(app, own):
                 needs = tuple(sorted({*tags, APP_TAG + app})), task
             leftover = needs[0], task + LEFTOVER
             if task and not self.able(needs, self.active) and self.able(leftover, self.replaced):

@@ -79,8 +79,6 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         job.options.concurrency_key,
     ):
         return Changed(ChangeStatus.FIXED, job.id, job.version)
-    if not options.app and options.task == job.options.task:  # as in a put of the job's own view
-        options = replace(options, app=job.options.app)
     change = Change(
         new.payload,
         new.retry or DEFAULT_POLICY,
@@ -88,7 +86,7 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         new.timeout_ms,
         new.timetable,
     )
-    return _change(store, job, change, options)
+    return _change(store, job, change, options.replacing(job.options))
 
 
 def _create(store: Store, new: NewJob, name: str) -> Changed:
@@ -159,7 +157,9 @@ def _changed_options(before: Options, change: Change) -> Options:
     """Apply a partial change to a job's options. All other options keep their values."""
     if change.options is not None:
         return replace(
-            change.options, concurrency_key=before.concurrency_key, debounce=before.debounce
+            change.options.replacing(before),
+            concurrency_key=before.concurrency_key,
+            debounce=before.debounce,
         )
     return replace(
         before,

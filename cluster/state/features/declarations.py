@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
 from timeball.cluster.state.apply.queues import replace_settings
+from timeball.cluster.state.apply.timetables import pause_job
 from timeball.cluster.state.hooks import Feature, Section
 from timeball.cluster.state.indexes.registries import task_size
 from timeball.cluster.state.schema import feature_levels
@@ -23,12 +24,14 @@ from timeball.cluster.state.schema.declarations import (
     Declaration,
     QueueDeclaration,
     TaskDeclaration,
+    app_of_module,
 )
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     DeclareJob,
     DeclareQueue,
     DeclareTask,
+    PauseJob,
     PutJob,
 )
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
@@ -58,16 +61,27 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         if not evicted:
             return Changed(ChangeStatus.FULL)
     if definition is None:
+        new = replace(new, pause=_kept_pause(store, new))
         cancel_jobs(store, CancelJobs([job_id]))
         changed = Changed(ChangeStatus.CHANGED, job_id)
     else:
         changed = put_job(store, PutJob(new.name, definition))
+        if changed.status is ChangeStatus.CREATED and before and before.pause is not None:
+            pause_job(store, PauseJob(changed.job, before.pause))
     if changed.status in _APPLIED:
         earlier = () if before is None else (before.fingerprint, *before.superseded)
         superseded = tuple(each for each in earlier if each not in (REMOVED, new.fingerprint))
         store.declarations.discard(evicted)
         store.declarations.put(replace(new, superseded=superseded[:MAX_SUPERSEDED]))
     return changed
+
+
+def _kept_pause(store: Store, removal: Declaration) -> str | None:
+    """Another version may declare the job again. Versions are recorded from feature level 16."""
+    job = store.names.get(removal.name)
+    if job is None or app_of_module(removal.module) not in store.declarations.versions.order:
+        return None
+    return job.recurrence.pause_reason if job.recurrence and job.recurrence.paused_ms else None
 
 
 def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
@@ -171,7 +185,7 @@ FEATURE: Feature = Feature(
             15,
             feature_levels.DECLARATIONS,
             Declaration,
-            lambda store: iter(store.declarations),
+            lambda store: map(Declaration.stored, store.declarations),
             _load_job,
         ),
         Section(

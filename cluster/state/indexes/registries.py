@@ -245,7 +245,8 @@ class Declarations:
 
 def _declaration_size(declaration: Declaration) -> int:
     texts = (declaration.name, declaration.queue, declaration.module, declaration.fingerprint)
-    return _DECLARATION_BYTES + sum(map(string_bytes, (*texts, *declaration.superseded)))
+    pause = () if declaration.pause is None else (declaration.pause,)
+    return _DECLARATION_BYTES + sum(map(string_bytes, (*texts, *declaration.superseded, *pause)))
 
 
 class RowReceipts:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
+from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS, MAX_REASON_CHARS
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMITS, QueueSettings
 
 REMOVED = ""
@@ -31,6 +31,11 @@ def app_of(version: str) -> str:
     return version.partition("@")[0]
 
 
+def app_of_module(module: str) -> str:
+    """Return the app in a declaration's `APP/MODULE`, or "" if it has none."""
+    return module.rpartition("/")[0]
+
+
 class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Which version of the code defines a named job. It outlives the job."""
 
@@ -40,6 +45,13 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fingerprint: str
     superseded: tuple[str, ...] = ()
     """The fingerprints that were in effect before, newest first."""
+    pause: str | None = None
+    """The reason for its job's pause, if that job was removed while it was paused."""
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as snapshots store them: without `pause`, if there is none."""
+        fields = msgspec.structs.astuple(self)
+        return fields[:-1] if self.pause is None else fields
 
     def is_valid(self) -> bool:
         """Check the limits."""
@@ -47,6 +59,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             0 < len(self.name) <= MAX_QUEUE_CHARS
             and 0 < len(self.queue) <= MAX_QUEUE_CHARS
             and len(self.module) <= MAX_MODULE_CHARS
+            and len(self.pause or "") <= MAX_REASON_CHARS
             and len(self.fingerprint) <= MAX_FINGERPRINT_CHARS
             and len(self.superseded) <= MAX_SUPERSEDED
             and all(0 < len(each) <= MAX_FINGERPRINT_CHARS for each in self.superseded)

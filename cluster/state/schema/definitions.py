@@ -190,6 +190,12 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     app: str = ""
     """The app that has enqueued it; see `dispatch.claims.roster`."""
 
+    def replacing(self, before: Options) -> Options:
+        """Keep the app of a job that is redefined. Its view and a schedule file name none."""
+        if self.app or self.task != before.task:
+            return self
+        return msgspec.structs.replace(self, app=before.app)
+
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.
 

@@ -895,7 +895,10 @@ class Recorder:
         expected = known.fingerprint if known and self.rng.random() < 0.9 else None
         timetable = Timetable((Every(60_000 * int(fingerprint or 1), EPOCH_MS),))
         new = NewJob("q", b"\xc0", self.now_ms + 60_000, timetable=timetable)
-        declaration = Declaration(name, "q", "m", fingerprint)
+        is_versioned = "shop" in self.machine.declarations.versions.order
+        if is_versioned and job and self.rng.random() < 0.3:  # a removal keeps the pause
+            return operations.PauseJob(job.id, "é")
+        declaration = Declaration(name, "q", "shop/m" if is_versioned else "m", fingerprint)
         return DeclareJob(declaration, new if fingerprint else None, expected, job.id if job else 0)
 
     def workflow_operation(self) -> AnyOperation:

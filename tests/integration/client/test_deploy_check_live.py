@@ -64,7 +64,7 @@ import os
 import django
 from django.conf import settings
 
-backend = {"BACKEND": "timeball.client.django.TimeballBackend", "QUEUES": ["django-check"]}
+backend = {"BACKEND": "timeball.client.django.TimeballBackend", "QUEUES": []}
 settings.configure(TASKS={"default": backend})
 django.setup()
 
@@ -94,7 +94,8 @@ def test_django_tasks_are_replayed_without_their_signals(shared_cluster, tmp_pat
         )
 
     (tmp_path / "site_tasks.py").write_text(DJANGO_SHOP)
-    done = python("-c", "from site_tasks import order; order.enqueue(0); order.enqueue(1)")
+    calls = "order.enqueue(0); order.enqueue(1); order.using(queue_name='ad-hoc').enqueue(0)"
+    done = python("-c", f"from site_tasks import order; {calls}")
     assert done.returncode == 0, done.stderr
     with SyncClient(shared_cluster.urls) as client:
         for _ in range(2):

@@ -150,6 +150,14 @@ RULES = (
         [LEFTOVER_RUNS],
     ),
     Mutant(
+        "waiting-step-is-not-counted",
+        "A version is not drained while a step that only it can run waits for its parents.",
+        "cluster/services/leftovers.py::_future_steps",
+        "subgraph.states[place] == WAITING",
+        "False",
+        ["test_step_without_a_job_keeps_its_version_from_being_drained"],
+    ),
+    Mutant(
         "due-jobs-keep-an-outdated-roster",
         "Due jobs are filed again when the workers of their queue change.",
         "cluster/dispatch/scheduler.py::Scheduler._refile",
@@ -161,7 +169,7 @@ RULES = (
         "app-runs-the-jobs-of-another",
         "Two apps that share a task name get only their own jobs.",
         f"{ROSTER}.needs",
-        "if app in self.shared_tasks.get(task, ()):",
+        "if task in self.shared_tasks and self._is_owner(app, own):",
         "if False:",
         ["test_two_apps_with_one_task_name_run_only_their_own_jobs"],
     ),

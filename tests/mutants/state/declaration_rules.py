@@ -58,6 +58,14 @@ RULES = (
         ["test_rollback_leaves_what_another_app_has_taken_over"],
     ),
     Mutant(
+        "in-charge-rollback-drops-a-pause",
+        "A schedule that a rollback has removed comes back with its pause.",
+        "cluster/state/features/declarations.py::declare_job",
+        "_kept_pause(store, new)",
+        "None",
+        ["test_schedule_that_a_rollback_removes_comes_back_with_its_pause"],
+    ),
+    Mutant(
         "in-charge-check-writes",
         "A check changes nothing.",
         f"{RULE}.__init__",

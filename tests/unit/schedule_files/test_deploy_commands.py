@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 
 from support.commands_on_files import timeball
-from timeball.client import App, Every
+from timeball.client import App, Every, RateLimit
 from timeball.client.messages import Success
 
 APPLY = pytest.mark.parametrize("command", ["deploy apply", "schedule declare"])
@@ -87,3 +87,30 @@ def test_check_lists_changes_and_the_version_commands_say_what_applies(checkout)
     run("versions drain shop@2")
     for command in ("check", "apply"):
         assert "shop@2 is draining" in run(f"deploy {command} shop", code=1)
+
+
+def test_check_compares_a_cost_with_the_limit_that_the_deploy_would_leave(cluster, checkout):
+    def release(rate, cost):
+        checkout(schedules=())
+        app = sys.modules["shop"].app
+        limits = [
+            app.limit("tokens", rate_limit=RateLimit(executions=rate, per_ms=60_000)).cost(cost)
+        ]
+        app.task(name="report", schedule=Every(60_000), limits=limits)(lambda: None)
+
+    release(rate=10, cost=10)
+    run("deploy apply shop")
+    release(rate=100, cost=50)
+    assert "default.report changed" in run("deploy check shop")
+    run("limits set tokens --rate 20/m")
+    for command in ("check", "apply"):
+        assert "can never fit" in run(f"deploy {command} shop", code=1)
+
+
+def test_check_accepts_large_arguments_and_uploads_nothing(checkout, monkeypatch, tmp_path):
+    monkeypatch.setenv("TIMEBALL_STORE", str(tmp_path))
+    checkout()
+    task = sys.modules["shop"].app.task(name="load")(lambda text: text)
+    task.declare_schedule("large", Every(60_000), "x" * 1_100_000)
+    assert "large created" in run("deploy check shop")
+    assert not list(tmp_path.iterdir())

@@ -8,7 +8,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
 from timeball.cluster.api.writes.declarations.code_reconciler import reconcile_schedules
-from timeball.cluster.api.writes.declarations.limits import reconcile_limits
+from timeball.cluster.api.writes.declarations.limits import allowance_of, reconcile_limits
 from timeball.cluster.api.writes.declarations.tasks import reconcile_tasks
 
 endpoints = Endpoints("tasks")
@@ -28,7 +28,9 @@ async def check_declarations(call: ApiCall) -> messages.SchedulesDeclared:
     body: messages.DeclarationsCheck = call.body()
     results = []
     if body.schedules is not None:
-        results += await reconcile_schedules(call, body.schedules, preview=True)
+        limits = body.queues.limits if body.queues else ()
+        planned = {one.name: allowance_of(call, one) for one in limits or ()}
+        results += await reconcile_schedules(call, body.schedules, True, planned)
     if body.queues is not None:
         results += await reconcile_limits(call, body.queues, preview=True)
     if body.tasks is not None:

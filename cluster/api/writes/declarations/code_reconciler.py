@@ -30,13 +30,18 @@ from timeball.cluster.api.writes.declarations.reconciler import (
     recurring_jobs,
     result_for,
 )
-from timeball.cluster.services.declarations import app_of_module
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import FOREIGN_LIMIT
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.bounds import MAX_QUEUE_CHARS
-from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
+from timeball.cluster.state.schema.declarations import (
+    MAX_DECLARATIONS,
+    REMOVED,
+    Declaration,
+    app_of_module,
+)
+from timeball.cluster.state.schema.named_limits import Allowance
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id
 
@@ -53,7 +58,10 @@ class Step(NamedTuple):
 
 
 async def reconcile_schedules(
-    call: ApiCall, body: messages.ScheduleDeclaration, preview: bool = False
+    call: ApiCall,
+    body: messages.ScheduleDeclaration,
+    preview: bool = False,
+    planned_limits: dict[str, Allowance] | None = None,
 ) -> list[DeclarationResult]:
     """Plan every job before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
@@ -66,7 +74,7 @@ async def reconcile_schedules(
         )
     services.require_level(feature_levels.DECLARATIONS, "declaring jobs in code")
     async with precedence_for(call, body, preview) as rule:
-        reconciler = CodeReconciler(rule, body)
+        reconciler = CodeReconciler(rule, body, planned_limits)
         await reconciler.find_submitted()
         steps: list[Step] = []
         for index, declared in enumerate(body.jobs):
@@ -87,12 +95,18 @@ async def reconcile_schedules(
 class CodeReconciler:
     """Plans the steps of one request without changing the state."""
 
-    def __init__(self, rule: Precedence, body: messages.ScheduleDeclaration) -> None:
+    def __init__(
+        self,
+        rule: Precedence,
+        body: messages.ScheduleDeclaration,
+        planned_limits: dict[str, Allowance] | None = None,
+    ) -> None:
         self._rule = rule
         self._call = call = rule.call
         self._body = body
         self._state = call.services.state
         self._reconciler = Reconciler(call)
+        self._reconciler.parser.planned_limits = planned_limits
         self._names = {each.name for each in body.jobs}.union(body.others)
         self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
@@ -166,6 +180,8 @@ class CodeReconciler:
             notes.append(f"changes {', '.join(checked.changes)}")
         elif self._rule.preview and job is None and known is not None and known.fingerprint:
             notes.append("its job was cancelled or has ended, and the changed code starts it again")
+        if job is None and known is not None and known.pause is not None:
+            notes.append("it is paused, as it was before its removal")
         result = DeclarationResult(name, status, job_id, description, "; ".join(notes))
         declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
         operation = _operation(declaration, known, job, new)

@@ -60,7 +60,7 @@ async def reconcile_limits(
                 results.append(DeclarationResult(queue, "undeclared", detail=detail))
         if body.limits is not msgspec.UNSET:
             results += [
-                await declare_limit(rule, x.name, x.app, _allowance(call, x)) for x in body.limits
+                await declare_limit(rule, x.name, x.app, allowance_of(call, x)) for x in body.limits
             ]
             results += _undeclared_limits(call, body.apps, {one.name for one in body.limits})
         return results
@@ -73,7 +73,8 @@ def _settings(call: ApiCall, limits: messages.QueueSettings) -> QueueSettings:
     return QueueSettings(**fields)
 
 
-def _allowance(call: ApiCall, declared: messages.DeclaredLimit) -> Allowance:
+def allowance_of(call: ApiCall, declared: messages.DeclaredLimit) -> Allowance:
+    """Convert a declared limit to its stored form."""
     level = call.services.state.level
     rate = None if declared.rate_limit is None else stored_rate(declared.rate_limit, level)
     return Allowance(declared.max_concurrency or 0, rate, declared.sensitive)

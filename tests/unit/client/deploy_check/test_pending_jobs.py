@@ -7,7 +7,7 @@ import pytest
 from support.archive.durable_runs import Run
 from support.deploy_checks import DAY, findings, release, report, started, work
 from support.raft_harness import virtual
-from timeball.client import App, NewJob, Workflow, current_execution
+from timeball.client import App, Every, NewJob, Workflow, current_execution
 
 Address = make_dataclass("Address", [("zip", str, "")])
 Renamed = make_dataclass("Renamed", [("postcode", str, "")])
@@ -56,6 +56,9 @@ async def test_jobs_of_other_programs_are_not_checked(client):
 async def test_job_of_another_app_with_the_same_task_name_is_no_error(client):
     await work(client, blog := release(order, App("blog")))
     await blog.submit(client, 1, Address())
+    assert "--tag of-app:blog" in await findings(client, release(without_one))  # if it is renamed
+    assert not (await report(client, release(without_one))).hurts
+    await work(client, release(order, name="other"))
     assert not await findings(client, release(without_one))
     await release(order, App("crm")).submit(client, 1, Address())
     assert (await findings(client, release(without_one))).startswith("warning: unless app 'crm'")
@@ -83,6 +86,22 @@ async def test_workflow_steps_get_their_inputs_and_need_their_tasks(client):
     found = await report(client, one, two, three)
     assert (found.sampled[0].replayed_runs, found.findings) == (1, [])
     assert "error: the new code has no such task" in await findings(client, one, two)
+
+
+async def test_steps_of_a_scheduled_workflow_need_their_tasks_and_arguments(client):
+    await work(client, old := release(order))
+    await client.put_job("etl", schedule=Every(DAY), steps=Workflow(old.step(1, Address())).steps)
+    assert not await findings(client, old)
+    assert "no such task" in await findings(client, release(order, name="buy"))
+    assert "order.to: unknown field" in await findings(client, release(without_one))
+
+
+async def test_paused_schedule_needs_its_task(client):
+    await work(client, old := release(without_one))
+    job = await client.put_job("sync", schedule=Every(DAY), payload=old.envelope(1))
+    await client.pause_job(job.job_id)
+    assert not await findings(client, old)
+    assert "no such task" in await findings(client, release(order, name="buy"))
 
 
 @virtual

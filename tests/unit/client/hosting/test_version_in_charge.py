@@ -17,6 +17,7 @@ from timeball.client.worker.hosting.discovery import discover
 from timeball.cluster.api.writes.declarations import handover, precedence
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.features import app_versions
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.declarations import MAX_RECORDED_VERSIONS
 
 HOUR_MS = 3_600_000
@@ -172,6 +173,27 @@ async def test_deploy_and_rollback_keep_what_an_operator_did(api):
     assert (await api.queue("default")).max_concurrency == 9
 
 
+@pytest.mark.parametrize("restored_by", ["resume", "deploy"])
+async def test_schedule_that_a_rollback_removes_comes_back_with_its_pause(api, restored_by):
+    async def extra():
+        return [view async for view in api.schedules() if view.job.task == "extra"]
+
+    await run_workers(api, release("1", 1), release("2", 2, extra=True))
+    await api.pause_job((await extra())[0].job_id, reason="it deletes orders")
+    await api.resume_version("shop@1")
+    assert not await extra()
+    if restored_by == "resume":
+        await api.resume_version("shop@2")
+    else:
+        await apply(api, release("3", 3, extra=True))
+    [view] = await extra()
+    assert (view.state, view.job.timetable.paused.reason) == ("paused", "it deletes orders")
+    await api.resume_job(view.job_id)
+    for version in ("shop@1", "shop@2"):
+        await api.resume_version(version)
+    assert (await extra())[0].state != "paused"
+
+
 async def test_rollback_leaves_what_another_app_has_taken_over(api):
     await run_workers(api, release("1", 1), release("2", 2))
     other = App("crm")
@@ -199,6 +221,21 @@ async def test_older_node_gets_declarations_without_versions(api, monkeypatch):
     await run_workers(api, release("1", 1))
     await expect(api, 1)
     assert await in_charge(api) == []
+
+
+@virtual
+async def test_pause_of_a_removed_schedule_is_in_the_snapshot():
+    nodes = await AuthNodes().start()
+    api, twin = nodes.client(), StateMachine()
+    await apply(api, release("1", 1, extra=True))
+    async for view in api.schedules():
+        await api.pause_job(view.job_id)
+    await apply(api, release("2", 1), prune=True, queues=("extra",))
+    twin.load(nodes.nodes["a"].group.state.dump())
+    assert {x.name: x.pause for x in twin.declarations} == {
+        "default.report": None,
+        "extra.extra": "",
+    }
 
 
 @virtual

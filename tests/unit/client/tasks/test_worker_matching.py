@@ -6,7 +6,16 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import App, Debounce, Every, Retry, Worker, Workflow, current_execution
+from timeball.client import (
+    App,
+    Debounce,
+    Every,
+    Retry,
+    Worker,
+    Workflow,
+    current_execution,
+    messages,
+)
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.process import HostedWorker
 
@@ -90,6 +99,36 @@ async def test_app_without_workers_enqueues_for_another_app_which_logs_it_once(c
     assert caplog.text.count("jobs that app 'web' has enqueued") == 1
 
 
+async def test_tag_says_that_another_apps_jobs_are_meant(cluster, caplog):
+    async with worker(cluster, sender("crm"), tags=["of-app:web"]):
+        assert await results([await sender("web").aenqueue()]) == {"crm"}
+    assert "has enqueued" not in caplog.text
+
+
+async def test_app_sends_jobs_to_another_by_a_tag_that_its_own_workers_lack(cluster):
+    web, models = sender("web", requires=["gpu"]), sender("models")
+    async with worker(cluster, web):
+        async with worker(cluster, models, tags=["gpu"]):
+            assert await results([await web.aenqueue()]) == {"models"}
+        await cluster.client().pause_queue("default")
+        job = await web.aenqueue()
+        await run_briefly(cluster, web, tags=["gpu"])
+        await cluster.client().resume_queue("default")
+        await run_briefly(cluster, models, web, tags=["gpu"])
+        assert await results([job]) == {"web"}
+
+
+async def test_schedule_file_keeps_the_app_of_a_job_that_it_adopts(cluster):
+    client, every = cluster.client(), Every(60_000)
+    await client.put_job("sync", schedule=every, payload=sender("blog").envelope())
+    job = messages.JobPut(schedule=every, payload={"task": "send"}, tags=("managed-by:file",))
+    for changes in (["tags"], []):
+        request = messages.ScheduleApply((messages.NamedJob("sync", job),))
+        assert (await client.apply_schedules(request)).results[0].changes == changes
+    await cluster.advance(MINUTE)
+    assert {x.app async for x in client.search_executions(state="unfinished")} == {"blog"}
+
+
 async def test_app_changes_neither_the_payload_nor_what_an_idempotency_key_compares(cluster):
     client, payload = cluster.client(), {"task": "send", "args": {"seconds": 1}}
     job = await sender("blog").with_options(idempotency_key="k").aenqueue(1)
@@ -123,6 +162,29 @@ async def test_job_that_only_a_draining_version_takes_runs_and_counts_until_then
         async with worker(cluster, old, tags=["gpu"]):
             assert await results([job]) == {"1"}
             assert [x.runs for x in await client.versions()] == [0, 0]
+
+
+@pytest.mark.parametrize("change", ["arguments", "task"])
+@pytest.mark.parametrize("is_scheduled", [False, True])
+async def test_step_without_a_job_keeps_its_version_from_being_drained(
+    cluster, change, is_scheduled
+):
+    old, client = sender("shop", "1"), cluster.client()
+    parent = sender("other", queue="parents")
+    flow = Workflow(old.step(1).after(parent.step()))
+    if is_scheduled:
+        await client.put_job("once", schedule=Every(MINUTE, max_runs=1), steps=flow.steps)
+    else:
+        await flow.submit(client)
+    async with worker(cluster, old), worker(cluster, NEW_CODE[change]()):
+        await cluster.advance(SECOND)
+        await client.drain_version("shop@1")
+        for _ in range(2):
+            assert [x.runs for x in await client.versions()] == [1, 0]
+            await cluster.advance(MINUTE)
+        await run_briefly(cluster, parent)
+        await cluster.advance(5 * SECOND)
+        assert [x.runs for x in await client.versions()] == [0, 0]
 
 
 async def test_due_job_goes_to_a_draining_version_once_its_successor_lacks_the_task(cluster):
