@@ -9,7 +9,8 @@ An idle run, which may wait for days, keeps no other from starting.
 
 **Beside itself.** An execution waits while the handler of its earlier attempt is still running.
 
-A waiting execution keeps its lease and needs no slot.
+A waiting execution keeps its lease and needs no slot. If it uses a limit, it is released when its
+turn comes, because the limit has counted it for an earlier time. Its next delivery starts at once.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from timeball.client.worker.stopping_handlers import StoppingHandlers
 log = logging.getLogger("timeball.worker")
 
 _MIN_POLL_MS, _MAX_POLL_MS = 2, 500
+_RETURN_MS = 500
+"""How long the turn of a released execution is kept for its next delivery."""
 
 
 class Source(Protocol):
@@ -46,6 +49,7 @@ class _Redelivery(NamedTuple):
     slots: Slots
     suspect: bool
     apart: bool
+    is_limited: bool
 
 
 class Redeliveries:
@@ -62,7 +66,7 @@ class Redeliveries:
         self._waiting: list[_Redelivery] = []
         self._suspects: list[_Redelivery] = []
         """Those that were started. Each counts until its report is acknowledged."""
-        self._changed_ms = 0
+        self._changed_ms = self._turn_ends_ms = 0
         self._poll: asyncio.TimerHandle | None = None
 
     def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
@@ -73,7 +77,7 @@ class Redeliveries:
         tokens = (delivery.token for delivery in claimed.executions)
         expiries = dict(zip(tokens, claimed.expiries, strict=False))
         running = self._refresh()
-        admitted = []
+        admitted, is_limited = [], claimed.start_within_ms is not None
         for lease in leases:
             delivery = lease.delivery
             count = expiries.get(delivery.token, 0)
@@ -85,12 +89,14 @@ class Redeliveries:
             suspect = count > 0 and self._isolate_crashes
             is_at_risk = count > 1 or delivery.attempt >= delivery.max_attempts
             apart = suspect and is_at_risk and delivery.batch is None
-            one = _Redelivery(lease, source.slots, suspect, apart)
+            one = _Redelivery(lease, source.slots, suspect, apart, is_limited)
+            is_behind = suspect and bool(self._waiting) and not is_limited
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
-            elif (suspect and self._waiting) or not self._try_to_start(one, running):
+            elif is_behind or not self._may_start(one, running):
                 self._waiting.append(one)
             else:
+                self._note_start(one)
                 admitted.append(lease)
         if self._waiting:
             self._changed_ms = self._keeper.now_ms()
@@ -113,16 +119,18 @@ class Redeliveries:
         ]
         return {lease.delivery.execution_id for lease in self._stopping_handlers.running()}
 
-    def _try_to_start(self, one: _Redelivery, interrupted: set[str]) -> bool:
+    def _may_start(self, one: _Redelivery, interrupted: set[str]) -> bool:
         if one.lease.delivery.execution_id in interrupted:
             return False
+        rivals = self._suspects if one.suspect else []
+        return not any((one.apart or x.apart) and not is_idle(x.lease) for x in rivals)
+
+    def _note_start(self, one: _Redelivery) -> None:
         if one.suspect:
-            if any((one.apart or x.apart) and not is_idle(x.lease) for x in self._suspects):
-                return False
             self._suspects.append(one)
+            self._turn_ends_ms = 0
         if one.apart:
             log.warning("%s runs apart from other such jobs", self._describe(one.lease))
-        return True
 
     def _schedule(self) -> None:
         if self._poll is not None:
@@ -133,12 +141,20 @@ class Redeliveries:
 
     def _advance(self) -> None:
         running, waiting, self._waiting = self._refresh(), self._waiting, []
+        now_ms = self._keeper.now_ms()
         for one in waiting:
             lease = one.lease
-            if lease.context.is_interrupted or self._try_to_start(one, running):
-                lease.arrived_ms = self._changed_ms = self._keeper.now_ms()
-                one.slots.add([lease])  # which only reports one that is interrupted
-            else:
+            if lease.context.is_interrupted:
+                one.slots.add([lease])  # which only reports it
+            elif now_ms < self._turn_ends_ms or not self._may_start(one, running):
                 self._waiting.append(one)
+                continue
+            elif one.is_limited:
+                self._reporter.release(lease)
+                self._turn_ends_ms = now_ms + _RETURN_MS if one.apart else 0
+            else:
+                self._note_start(one)
+                one.slots.add([lease])
+            lease.arrived_ms = self._changed_ms = now_ms
         if self._waiting:
             self._schedule()

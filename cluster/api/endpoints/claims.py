@@ -92,7 +92,8 @@ class _PendingClaim(Deferred):
             leases, self._format, steps_by_job, self._services.now_ms, self._call, self._loads
         )
         counts, state = expiries(leases), self._services.state
-        within_ms = start_within_ms(state, self._claim.queue, leases) if reserved else None
+        may_wait = reserved or bool(counts)
+        within_ms = start_within_ms(state, self._claim.queue, leases) if may_wait else None
         return HandlerResult(
             message=_Claimed(
                 self._request_id,

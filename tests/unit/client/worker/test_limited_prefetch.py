@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import App, RateLimit, Worker
+from timeball.client import App, RateLimit, Retry, Worker
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.fetcher import Fetcher
 
@@ -72,3 +72,30 @@ async def test_paused_queue_recalls_its_buffered_jobs():
             await cluster.client().pause_queue("default")
             await asyncio.sleep(12)
     assert len(starts) == 1
+
+
+@pytest.mark.parametrize("prefetch", [None, 0])
+@pytest.mark.parametrize("is_held", [False, True])
+async def test_jobs_that_run_apart_after_a_crash_keep_their_limit(is_held, prefetch):
+    app, starts = App("shop"), []
+    api = app.limit("api", rate_limit=TEN_A_SECOND)
+    call = timed_task(app, starts, [api]).with_options(retry=Retry(max_attempts=2))
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.set_limit(api, rate_limit=TEN_A_SECOND)
+        await call.with_options(priority=9).aenqueue(5)
+        jobs = await call.aenqueue_many([(0,)] * 6)
+        await client.claim(queue="default", worker="crashes", max_executions=7, lease_ms=1_000)
+        await client.set_limit(api, rate_limit=RateLimit(executions=2, per_ms=1_000))
+        await asyncio.sleep(60)
+        async with Worker(client, tasks=app, prefetch=prefetch):
+            await asyncio.sleep(4)
+            if is_held:
+                await client.hold_limit(api, timedelta(seconds=5))
+                await asyncio.sleep(4)
+            assert len(starts) == 1
+            await asyncio.sleep(10)
+        views = [await client.execution(job.execution_id) for job in jobs]
+    assert {view.state for view in views} == {"succeeded"}
+    assert min(late - early for early, late in zip(starts, starts[2:], strict=False)) > 0.998
+    assert max(len(view.attempts) for view in views) <= 5
