@@ -7,6 +7,9 @@ logarithm of the time. One that was let through and ends passes its place on at 
 
 Executions that have a message, or a wait behind them, are a group of their own within their task.
 They may be nearly done, so the holders that still wait for that do not delay them.
+
+So are those whose follow-ups were refused. Each that is let through lengthens the interval until
+the queues of its follow-ups have room, or have shrunk to their earlier size.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ class _Group(NamedTuple):
     queue: str
     task: str
     is_woken: bool
+    has_follow_ups: bool = False
 
 
 class _Grant(NamedTuple):
@@ -65,12 +69,26 @@ class _Refusal(NamedTuple):
     at_ms: int
     is_message: bool
     stored_bytes: int
+    size: int
+    targets: tuple[str, ...]
+    """The queues of its follow-ups, if it is a completion."""
 
     def stands(self, execution: Execution, now_ms: int) -> bool:
         """Return whether the write is probably still being repeated."""
         has_gone_on = execution.state in TERMINAL or _stored_bytes(execution) != self.stored_bytes
         backs_off = not (self.is_message or execution.state in HELD or pending_calls(execution))
-        return not has_gone_on and (backs_off or now_ms < self.at_ms + _REFUSAL_MS)
+        is_recent = now_ms < self.at_ms + _REFUSAL_MS
+        return not has_gone_on and (backs_off or is_recent or bool(self.targets))
+
+
+class _Completion(NamedTuple):
+    """One use of the last resort for follow-ups."""
+
+    execution: Execution
+    group: _Group
+    refusal: _Refusal
+    earlier_bytes: int
+    """What the queues of the follow-ups held at that time."""
 
 
 class _FullQueue:
@@ -89,6 +107,32 @@ class _FullQueue:
     def has_message_for(self, execution: Execution) -> bool:
         return execution in self.refused and self.refused[execution].is_message
 
+    def has_follow_ups_of(self, execution: Execution) -> bool:
+        return execution in self.refused and bool(self.refused[execution].targets)
+
+    def has_let_through(self, execution: Execution) -> bool:
+        """Return whether an execution still has all that the last resort can give it."""
+        if (table := execution.table) is None:
+            return False
+        if self.has_follow_ups_of(execution):
+            return table.may_exceed_quotas
+        return table.is_let_through and table.overdraws
+
+    def take_turn(self, group: _Group, sizes: list[int], is_waiting: bool, now_ms: int) -> bool:
+        """Begin a group's next interval if the present one has passed, which `sizes` lengthen."""
+        doublings = sum(1 if size >= _SMALL_BYTES else 0.25 for size in sizes)
+        interval_ms = max(int(1_000 * 2 ** min(doublings, _MAX_DOUBLINGS)), _MIN_INTERVAL_MS)
+        due_ms = self.since_ms[group] + _factor(is_waiting) * interval_ms
+        if now_ms < due_ms and not (is_waiting and group in self.vacant):
+            self.check_ms = min(self.check_ms, due_ms)
+            return False
+        self.since_ms[group] = now_ms
+        self.vacant.discard(group)
+        return True
+
+    def note_stall(self, is_waiting: bool, now_ms: int) -> None:
+        self.is_stalled |= now_ms >= self.advanced_ms + _factor(is_waiting) * _MIN_INTERVAL_MS
+
 
 class LastResort:
     """The full queues of one leader term. A new leader begins each interval again."""
@@ -100,11 +144,12 @@ class LastResort:
         self.queues: dict[str, _FullQueue] = {}
         """It includes each queue that has a gate in `without_room`."""
         self._grants: list[_Grant] = []
-        self._proposals: ProposalBatcher[Execution] = ProposalBatcher(
+        self._completions: list[_Completion] = []
+        self._proposals: ProposalBatcher[_Grant | _Completion] = ProposalBatcher(
             "let_through",
             context,
-            build=lambda batch: LetThrough([(one.job.id, one.nominal_ms) for one in batch]),
-            wanted=lambda one: one.state not in TERMINAL,
+            build=lambda batch: LetThrough(_names(batch, _Grant), _names(batch, _Completion)),
+            wanted=lambda one: one.execution.state not in TERMINAL,
         )
 
     def stalled_for_ms(self, queue: str) -> int:
@@ -115,10 +160,13 @@ class LastResort:
     def applied(self, touched: Iterable[Execution | Job]) -> None:
         """Note the refusals and the ends of an entry."""
         now_ms = self._now_ms()
-        for execution, need, _, is_message in self._state.durable.shortages:
+        for execution, need, _, is_message, targets in self._state.durable.shortages:
             full = self.queues.setdefault(execution.job.queue, _FullQueue(now_ms))
             if need.refused:
-                full.refused[execution] = _Refusal(now_ms, is_message, _stored_bytes(execution))
+                stored = _stored_bytes(execution)
+                full.refused[execution] = _Refusal(
+                    now_ms, is_message, stored, need.refused, targets
+                )
         for record in touched:
             if type(record) is Execution and record.state in TERMINAL:
                 self._ended(record, now_ms)
@@ -134,6 +182,8 @@ class LastResort:
         if (grant := next((one for one in own if one.workflow is None), None)) is not None:
             self._grants.remove(grant)
         for full in self.queues.values():
+            if full.has_follow_ups_of(execution):
+                full.advanced_ms, full.is_stalled = now_ms, False
             for group in groups & full.since_ms.keys():
                 full.advanced_ms = full.since_ms[group] = now_ms
                 full.is_stalled = False
@@ -148,12 +198,14 @@ class LastResort:
                 continue
             full.check_ms = now_ms + _MIN_INTERVAL_MS
             self._grants = [one for one in self._grants if self._is_in_use(one)]
+            self._completions = [one for one in self._completions if self._still_fills(one)]
             full.refused = {x: last for x, last in full.refused.items() if last.stands(x, now_ms)}
             waiting = self._waiting(queue, full)
             full.since_ms = {one: full.since_ms.get(one, full.advanced_ms) for one in waiting}
             full.vacant.intersection_update(waiting)
             for group, execution in waiting.items():
-                self._check(full, group, execution, now_ms)
+                check = self._check_follow_ups if group.has_follow_ups else self._check
+                check(full, group, execution, now_ms)
             if not waiting:
                 full.advanced_ms, full.is_stalled = now_ms, False
                 if queue not in self._without_room.gates:
@@ -164,6 +216,7 @@ class LastResort:
         self._proposals.close()
         self.queues.clear()
         self._grants.clear()
+        self._completions.clear()
 
     def _is_in_use(self, grant: _Grant) -> bool:
         if grant.workflow is not None:
@@ -172,6 +225,16 @@ class LastResort:
         has_children = table is not None and bool(table.children)
         is_holder = grant.root in self._state.durable.holders
         return grant.root.state not in TERMINAL and (is_holder or has_children)
+
+    def _still_fills(self, completion: _Completion) -> bool:
+        targets = completion.refusal.targets
+        has_grown = self._bytes_of(targets) > completion.earlier_bytes
+        is_unused = completion.execution.state not in TERMINAL
+        return is_unused or (has_grown and any(map(self._state.is_full, targets)))
+
+    def _bytes_of(self, queues: tuple[str, ...]) -> int:
+        state = self._state
+        return sum(state.memory.of_queue(one, state.queues.get(one)).size for one in queues)
 
     def _waiting(self, queue: str, full: _FullQueue) -> dict[_Group, Execution]:
         """Return the next execution of each group. One that was let through in vain goes last."""
@@ -182,8 +245,14 @@ class LastResort:
         for line in () if gate is None else gate.ranks.values():
             found += islice(line, _MAX_EXAMINED)
         first: dict[_Group, Execution] = {}
-        for one in sorted(found, key=lambda x: (_is_let_through(x), -x.job.priority, self._age(x))):
-            first.setdefault(self._group_of(one, has_message=full.has_message_for(one)), one)
+        found.sort(key=lambda x: (full.has_let_through(x), -x.job.priority, self._age(x)))
+        for one in found:
+            group = self._group_of(one, has_message=full.has_message_for(one))
+            if gate is not None and one in gate.blocked and full.has_follow_ups_of(one):
+                del full.refused[one]  # it first needs room to run again
+            elif full.has_follow_ups_of(one):
+                group = group._replace(is_woken=False, has_follow_ups=True)
+            first.setdefault(group, one)
         return first
 
     def _age(self, execution: Execution) -> tuple[int, int]:
@@ -207,26 +276,41 @@ class LastResort:
         has_message = full.has_message_for(execution) and execution.job.queue in state.durable.debts
         # The sender of a refused message may be a holder that repeats it, and so seems to work.
         is_waiting = has_message or self._only_wait(group, holders, execution)
-        factor = 1 if is_waiting else _WORKING_FACTOR
-        full.is_stalled |= now_ms >= full.advanced_ms + factor * _MIN_INTERVAL_MS
-        if state.level < feature_levels.LAST_RESORT or _is_let_through(execution):
+        full.note_stall(is_waiting, now_ms)
+        if state.level < feature_levels.LAST_RESORT or full.has_let_through(execution):
             return
         if len(holders) > 1 and not state.memory.has_room_for_debts:
             return
-        doublings = sum(1 if one.size >= _SMALL_BYTES else 0.25 for one in holders)
-        interval_ms = max(int(1_000 * 2 ** min(doublings, _MAX_DOUBLINGS)), _MIN_INTERVAL_MS)
-        due_ms = full.since_ms[group] + factor * interval_ms
-        if now_ms < due_ms and not (is_waiting and group in full.vacant):
-            full.check_ms = min(full.check_ms, due_ms)
+        if not full.take_turn(group, [one.size for one in holders], is_waiting, now_ms):
             return
         root = state.root_of(execution)
         grant = _Grant(execution, root, group, self._workflow_of(root))
         if not (has_message and grant in self._grants):  # its inbox has a bound of its own
             self._grants.append(grant)
-        full.since_ms[group] = now_ms
-        full.vacant.discard(group)
         full.refused.pop(execution, None)
-        self._proposals.put(execution)
+        self._proposals.put(grant)
+
+    def _check_follow_ups(
+        self, full: _FullQueue, group: _Group, execution: Execution, now_ms: int
+    ) -> None:
+        """Like `_check`, for an execution that needs room for its completion."""
+        refusal = full.refused[execution]
+        is_waiting = not any(map(self._may_drain, refusal.targets))
+        full.note_stall(is_waiting, now_ms)
+        sizes = [one.refusal.size for one in self._completions if one.group == group]
+        if not full.has_let_through(execution) and full.take_turn(group, sizes, is_waiting, now_ms):
+            completion = _Completion(execution, group, refusal, self._bytes_of(refusal.targets))
+            self._completions.append(completion)
+            self._proposals.put(completion)
+
+    def _may_drain(self, queue: str) -> bool:
+        """Whether a queue has executions besides those that were refused, and their callers."""
+        state, full = self._state, self.queues.get(queue)
+        refused = {} if full is None else full.refused
+        callers = {state.root_of(one) for one in islice(refused, _MAX_EXAMINED)}
+        waiting = sum(one.job.queue == queue and one not in refused for one in callers)
+        counts = state.queues.get(queue)
+        return counts is not None and counts.scheduled + counts.leased > len(refused) + waiting
 
     def _holders_of(self, group: _Group) -> list[Execution]:
         """Return those that lengthen a group's interval, as often as each was let through."""
@@ -261,10 +345,12 @@ class LastResort:
         return sleeps and not waits_for_message(execution)
 
 
-def _is_let_through(execution: Execution) -> bool:
-    """Whether it still has all that the last resort can give it."""
-    table = execution.table
-    return table is not None and table.is_let_through and table.overdraws
+def _factor(is_waiting: bool) -> int:
+    return 1 if is_waiting else _WORKING_FACTOR
+
+
+def _names(uses: Iterable[_Grant | _Completion], kind: type) -> list[tuple[int, int]]:
+    return [(one.execution.job.id, one.execution.nominal_ms) for one in uses if type(one) is kind]
 
 
 def _stored_bytes(execution: Execution) -> int:

@@ -351,6 +351,10 @@ class StateMachine(StateReader):
         """Return how far a queue is below its limit in bytes; negative if it is beyond it."""
         return budget.free_bytes(self._store, queue)
 
+    def is_full(self, queue: str) -> bool:
+        """Return whether a queue has no room for a further job, however small."""
+        return budget.refusal(self._store, queue, 1, 1) is not None
+
     def capacity(self, execution: Execution, need: Need) -> int:
         """Return how many executions with this need may run at once, if this one is among them."""
         return backpressure.capacity(self._store, execution, need)

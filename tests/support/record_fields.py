@@ -321,6 +321,6 @@ def durable_state():
     hold = driver.lease(run)
     write = WriteCheckpoints([CheckpointWrite(*hold, "overdrawn")])
     driver.apply(SetBudget(Budget(1)), write, SetBudget(Budget()))
-    driver.apply(LetThrough([hold[:2]]))
+    driver.apply(LetThrough([hold[:2]], [hold[:2]]))
     driver.apply(StageLetter(0, b"part"))
     return driver.machine

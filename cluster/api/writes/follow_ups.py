@@ -2,7 +2,7 @@
 
 If the follow-ups cannot be created, the completion is not accepted and the attempt fails with the
 reason. A worker could do nothing else about it, and the other reports of its batch are unaffected.
-If they only lack room, the execution first runs again later, without using an attempt.
+If they only lack room, the execution runs again later, without using an attempt.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ _EARLIER_JOBS_BYTES: Final = 384 * 1024
 _PERMANENT = (InvalidRequest, NotFound, PermissionDenied, TooLarge)
 """Refusals that another attempt would meet again."""
 _FIRST_WAIT_MS: Final = 2_000
-_MAX_WAITS: Final = 11
-"""The waits for room double, so they last about an hour. Follow-ups may never fit."""
+_MAX_DOUBLINGS: Final = 8
+"""The waits for room double up to about eight minutes."""
+_MAX_WAITS: Final = 15
+"""Below the feature level `LAST_RESORT` follow-ups may never fit, so they wait about an hour."""
 
 Completion = messages.Success | messages.SingleSuccess
 
@@ -88,10 +90,11 @@ async def _wait_for_room(call: ApiCall, success: operations.Success) -> bool:
         return False
     resumptions = 0 if execution.table is None else len(execution.table.checkpoints)
     waits = max(execution.latest.number - execution.attempts_used - resumptions, 0)
-    if waits >= _MAX_WAITS:
+    if waits >= _MAX_WAITS and state.level < feature_levels.LAST_RESORT:
         return False
     hold = (success.job, success.nominal_ms, success.token)
-    wait = Suspension(*hold, (), _FIRST_WAIT_MS << waits, None, success.started_ms, success.output)
+    delay_ms = _FIRST_WAIT_MS << min(waits, _MAX_DOUBLINGS)
+    wait = Suspension(*hold, (), delay_ms, None, success.started_ms, success.output)
     (verdict,) = await call.proposer(operations.Suspend([wait]))
     return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
 
@@ -104,7 +107,9 @@ async def _operation(
     jobs = await _parse_jobs(call, item.jobs or [])
     part = None
     if item.steps:
-        part = await upload_draft(call.services, await parse_graph(call, item.steps))
+        has_level = call.services.state.level >= feature_levels.LAST_RESORT
+        follows = (success.job, success.nominal_ms) if has_level else None
+        part = await upload_draft(call.services, await parse_graph(call, item.steps), follows)
     return operations.SucceedWithFollowUps(success, jobs, part)
 
 

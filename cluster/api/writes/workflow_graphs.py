@@ -244,7 +244,9 @@ def _digest_of(
     return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))
 
 
-async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:
+async def upload_draft(
+    services: Services, graph: ParsedGraph, follows: tuple[int, int] | None = None
+) -> GraphPart:
     """Upload all parts but the last, which is returned for the operation that uses the graph.
 
     Raises the error for a refusal, or a consensus error. The draft then expires unused.
@@ -255,7 +257,7 @@ async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:
         count = _PARTS_IN_FLIGHT if draft else 1  # the first result names the draft
         proposed: list[InlineFuture[WorkflowResult]] = []
         for steps in remaining[:count]:
-            operation = operations.UploadGraph(GraphPart(steps, draft, start))
+            operation = operations.UploadGraph(GraphPart(steps, draft, start), follows)
             proposed.append(services.propose(operation))
             start += len(steps)
         del remaining[:count]

@@ -95,7 +95,7 @@ class RoomBlocked:
         """Process an entry. `release` ends the lease of a worker that waits in its slot."""
         is_new = self._index != self._state.applied_index
         self._index = self._state.applied_index
-        for execution, need, refused, _ in self._state.durable.shortages if is_new else ():
+        for execution, need, refused, _, _ in self._state.durable.shortages if is_new else ():
             if not need.size:
                 continue
             gate = self.gates.setdefault(execution.job.queue, _Gate())

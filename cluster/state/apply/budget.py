@@ -94,7 +94,7 @@ def refusal_of_all(
     """Like `refusal`, for work in several queues that is accepted as a whole.
 
     `with_margin` raises each limit by a sixteenth, for work that lets other work end. For work that
-    `is_let_through`, the margin of a quota is as large as the quota, and debts do not count.
+    `is_let_through`, a queue may exceed its quota by as much as it leaves free for the others.
     """
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
@@ -113,9 +113,9 @@ def refusal_of_all(
         max_jobs = 0 if configured is None else configured.settings.max_pending
         max_bytes = 0 if configured is None else configured.settings.max_bytes
         if is_let_through:
-            max_jobs, max_bytes = 2 * max_jobs, 2 * max_bytes
-            size -= store.durable.debts.get(queue, 0)
-        elif with_margin:
+            jobs -= max(free_jobs, 0) if max_jobs else 0
+            size -= max(free, 0) if max_bytes else 0
+        if with_margin:
             max_jobs += (max_jobs + _MARGIN_PART - 1) // _MARGIN_PART
             max_bytes += max_bytes // _MARGIN_PART
         if (more.jobs and 0 < max_jobs < jobs) or (more.size and 0 < max_bytes < size):

@@ -33,6 +33,8 @@ class Shortage(NamedTuple):
     refused: str = ""
     """The name of the checkpoint that was refused, if its worker must not repeat the write."""
     is_message: bool = False
+    targets: tuple[str, ...] = ()
+    """The queues of its follow-ups, if those were refused."""
 
 
 class DurableIndex:
@@ -182,7 +184,7 @@ class DurableIndex:
         if table is not None:
             self.add_debt(execution, -table.debt)
             self.holders.pop(execution, None)
-            table.overdraws = table.is_let_through = False
+            table.overdraws = table.is_let_through = table.may_exceed_quotas = False
 
 
 def _awaited_replies(execution: Execution) -> set[tuple[int, str]]:

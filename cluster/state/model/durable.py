@@ -147,7 +147,9 @@ class ExecutionTable:
         self.expiry_from_ms = 0
         """The time from which `expires_after_ms` counts; 0 for the nominal time."""
         self.is_let_through = False
-        """The last resort has allowed it one further child or unread message, or its completion."""
+        """The last resort has allowed it one further child or unread message, or its result."""
+        self.may_exceed_quotas = False
+        """The last resort has allowed its follow-ups."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -181,6 +183,7 @@ class ExecutionTable:
             self.expiry_from_ms,
             tuple(self.requests.values()),
             self.is_let_through,
+            self.may_exceed_quotas,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -231,6 +234,7 @@ class ExecutionTable:
         for request in record.requests:
             table.put_request(request)
         table.is_let_through = record.is_let_through
+        table.may_exceed_quotas = record.may_exceed_quotas
         return table
 
     def rewind(self, now_ms: int) -> None:

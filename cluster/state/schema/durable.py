@@ -248,6 +248,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expiry_from_ms: int = 0  # feature level 16
     requests: tuple[SentRequest, ...] = ()  # feature level 16
     is_let_through: bool = False  # feature level 16
+    may_exceed_quotas: bool = False  # feature level 16
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -639,6 +639,12 @@ class UploadGraph(Operation, frozen=True, tag=32):
     NEW_WORK = True
 
     part: GraphPart
+    follows: tuple[int, int] | None = None
+    """The execution whose completion will add the steps (level 16)."""
+
+    def required_level(self) -> int:
+        """Return the level of the last resort, if the steps are follow-ups."""
+        return self.LEVEL if self.follows is None else feature_levels.LAST_RESORT
 
     def item_count(self) -> int:
         """Return the weight of the part."""
@@ -1229,9 +1235,14 @@ class LetThrough(Operation, frozen=True, tag=160):
     """Give room to executions (job, nominal time) of stalled queues. Result: None."""
 
     LEVEL = feature_levels.LAST_RESORT
-    ITEMS = "executions"
 
     executions: Sequence[tuple[int, int]]
+    completions: Sequence[tuple[int, int]] = ()
+    """These get room only for their follow-ups."""
+
+    def item_count(self) -> int:
+        """Return the number of executions in both lists."""
+        return len(self.executions) + len(self.completions)
 
 
 class RecordVersion(Operation, frozen=True, tag=165):

@@ -512,8 +512,9 @@ class Recorder:
                 run = created.executions
                 name = (created.id, run.nominal_ms)
                 self.apply(index + 1, [Claim("w0", "", 5_000, [name])])
-                chosen = operations.LetThrough([name] * (number % 2))
-                self.apply(index + 2, [Release([(*name, run.token)]), chosen])
+                chosen = operations.LetThrough([name] * (number % 2), [name] * (number % 3))
+                upload = UploadGraph(self.graph_part(), name)
+                self.apply(index + 2, [Release([(*name, run.token)]), chosen, upload])
 
     def record_early_claims(self, count: int) -> None:
         """Append entries that also claim the job that they create, or the one that they wake."""

@@ -4,6 +4,22 @@ from mutants.mutant import Mutant
 
 RULES = (
     Mutant(
+        "room-follow-ups-multiply",
+        "Follow-ups that still fill their queue lengthen the interval of the last resort.",
+        "cluster/dispatch/last_resort.py::LastResort._still_fills",
+        "self._bytes_of(targets) > completion.earlier_bytes",
+        "False",
+        ["test_follow_ups_that_multiply_get_through_at_growing_intervals"],
+    ),
+    Mutant(
+        "room-follow-ups-fill-the-cluster",
+        "Follow-ups that are let through leave room for other queues.",
+        "cluster/state/apply/budget.py::refusal_of_all",
+        "max(free, 0)",
+        "size",
+        ["test_follow_ups_for_which_the_cluster_has_no_room_use_no_attempt"],
+    ),
+    Mutant(
         "room-is-given-to-all-children",
         "A parent that is let through calls only one child beyond the quota.",
         "cluster/state/apply/durable_operations/children.py::call",
@@ -15,14 +31,14 @@ RULES = (
         "room-stall-lasts",
         "A full queue in which nothing advances lets the next job through.",
         "cluster/dispatch/last_resort.py::LastResort._check",
-        "self._proposals.put(execution)",
+        "self._proposals.put(grant)",
         "pass",
         ["test_jobs_get_a_message_from_a_later_job_of_their_task"],
     ),
     Mutant(
         "room-intervals-do-not-grow",
         "Each holder lengthens the interval of the last resort.",
-        "cluster/dispatch/last_resort.py::LastResort._check",
+        "cluster/dispatch/last_resort.py::_FullQueue.take_turn",
         "min(doublings, _MAX_DOUBLINGS)",
         "0",
         ["test_the_intervals_grow_across_a_change_of_the_leader"],
@@ -38,7 +54,7 @@ RULES = (
     Mutant(
         "room-sleepers-count-as-stalled",
         "The last resort waits longer for holders that run or sleep.",
-        "cluster/dispatch/last_resort.py::LastResort._check",
+        "cluster/dispatch/last_resort.py::_factor",
         "1 if is_waiting else _WORKING_FACTOR",
         "1",
         ["test_plain_jobs_run_beside_tasks_that_sleep_for_days_in_a_full_queue"],

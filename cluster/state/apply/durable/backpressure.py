@@ -18,7 +18,7 @@ from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.model.sizes import new_job_bytes
+from timeball.cluster.state.model.sizes import Usage, new_job_bytes
 from timeball.cluster.state.schema import bounds, feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
@@ -120,6 +120,25 @@ def note_refusal(store: Store, execution: Execution, size: int, is_message: bool
     """List a refusal for the last resort only. It holds no execution back."""
     if store.level >= feature_levels.LAST_RESORT:  # a shortage prevents an early claim
         store.durable.shortages.append(Shortage(execution, Need(0, refused=size), "", is_message))
+
+
+def refusal_of_follow_ups(
+    store: Store, execution: Execution, demand: dict[str, Usage]
+) -> ChangeStatus | None:
+    """Return why queues have no room for what a completion adds, which may use their margins."""
+    with_margin = store.level >= feature_levels.DRAINING_BUDGET
+    is_let_through = execution.table is not None and execution.table.may_exceed_quotas
+    status = budget.refusal_of_all(store, demand, with_margin, is_let_through)
+    if status is not None:
+        note_follow_ups(store, execution, demand)
+    return status
+
+
+def note_follow_ups(store: Store, execution: Execution, demand: dict[str, Usage]) -> None:
+    """Like `note_refusal`, for the jobs or steps that a completion adds."""
+    if store.level >= feature_levels.LAST_RESORT:
+        need = Need(0, refused=sum(one.size for one in demand.values()))
+        store.durable.shortages.append(Shortage(execution, need, targets=tuple(demand)))
 
 
 def should_suspend(store: Store, execution: Execution, size: int) -> bool:

@@ -117,7 +117,10 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
         return False  # one child at a time
     debt = size + sum(one.table.debt for one in line if one.table is not None)
     if debt > _chain_bytes(store, line, size) + budget.quota_bytes(store, line[-1].job.queue):
-        return False  # an endless recursion
+        # It may be an endless recursion. A child that is let through needs room for its result.
+        near = [one for one in holders if execution in (one, parents[one])]
+        if not any(table_of(store, one).is_let_through for one in near):
+            return False
     oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
     is_first = oldest is None or oldest in line
     return size <= _left_in_cluster(store, limit_bytes(store) // (1 if is_first else 2))
@@ -170,6 +173,10 @@ def let_through(store: Store, operation: LetThrough) -> None:
             _hold(store, execution)
             table_of(store, execution).is_let_through = True
             store.durable.add_debt(execution, 1)  # or `release_paid` could come before its write
+    for job_id, nominal_ms in operation.completions:
+        execution = store.execution_to_change(job_id, nominal_ms)
+        if execution is not None and execution.state not in TERMINAL:
+            table_of(store, execution).may_exceed_quotas = True
 
 
 def _hold(store: Store, execution: Execution) -> None:

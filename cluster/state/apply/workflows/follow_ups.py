@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.cluster.state.apply import budget, jobs, leases
-from timeball.cluster.state.apply.durable.backpressure import note_refusal
+from timeball.cluster.state.apply.durable.backpressure import note_follow_ups, refusal_of_follow_ups
 from timeball.cluster.state.apply.workflows.graphs import take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
@@ -53,6 +53,8 @@ def succeed_with_follow_ups(
     refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
     if refusal is None and of_result is not ItemResult.ACCEPTED:
         refusal = WorkflowResult(ChangeStatus.NO_MEMORY)
+    if refusal is not None and refusal.status in (ChangeStatus.FULL, ChangeStatus.NO_MEMORY):
+        note_follow_ups(store, execution, _demand(operation.jobs, graph))
     refusal = refusal or _refusal_of_size(store, execution, operation, graph)
     if refusal is not None:
         return refusal
@@ -120,13 +122,8 @@ def _refusal_of_size(
     store: Store, execution: Execution, operation: SucceedWithFollowUps, graph: Graph | None
 ) -> WorkflowResult | None:
     """Follow-ups may use the margin. One that only takes its job's place needs no room."""
-    demand: dict[str, Usage] = {}
-    for new in operation.jobs:
-        add_usage(demand, new.queue, 1, new_job_bytes(new))
-    if graph is not None:
-        for queue, usage in graph.usage.items():
-            add_usage(demand, queue, usage.jobs, usage.size)
-    elif len(operation.jobs) == 1:
+    demand = _demand(operation.jobs, graph)
+    if graph is None and len(operation.jobs) == 1:
         job = execution.job
         own = demand.get(job.queue) if job.recurrence is None else None
         if own is not None and budget.may_grow(store, job.queue, own.size - job.size):
@@ -134,13 +131,18 @@ def _refusal_of_size(
         is_no_larger = own is not None and own.size - EXECUTION_BYTES <= job.size
         if is_no_larger and store.level >= feature_levels.DRAINING_BUDGET:
             return None
-    with_margin = store.level >= feature_levels.DRAINING_BUDGET
-    is_let_through = execution.table is not None and execution.table.is_let_through
-    status = budget.refusal_of_all(store, demand, with_margin, is_let_through)
-    if status is None:
-        return None
-    note_refusal(store, execution, sum([one.size for one in demand.values()]))
-    return WorkflowResult(status)
+    status = refusal_of_follow_ups(store, execution, demand)
+    return None if status is None else WorkflowResult(status)
+
+
+def _demand(new_jobs: Sequence[NewJob], graph: Graph | None) -> dict[str, Usage]:
+    demand: dict[str, Usage] = {}
+    for new in new_jobs:
+        add_usage(demand, new.queue, 1, new_job_bytes(new))
+    if graph is not None:
+        for queue, usage in graph.usage.items():
+            add_usage(demand, queue, usage.jobs, usage.size)
+    return demand
 
 
 def _refusal_of_cluster(

@@ -9,6 +9,7 @@ brings the last part creates everything or nothing. A refusal deletes the draft,
 from __future__ import annotations
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable.backpressure import note_follow_ups, refusal_of_follow_ups
 from timeball.cluster.state.apply.jobs import is_valid_one_shot
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Graph
@@ -24,11 +25,18 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
     graph = take_graph(store, operation.part)
     if isinstance(graph, WorkflowResult):
         return graph
+    follows = operation.follows
+    execution = None if follows is None else store.execution(follows[0], follows[1])
     if not budget.has_room(store, len(graph.steps)):
+        if execution is not None:
+            note_follow_ups(store, execution, graph.usage)
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
-    refusal = refusal_of_budget(store, graph.usage)
-    if refusal is not None:
-        return refusal
+    if execution is None:
+        status = budget.refusal_of_all(store, graph.usage)
+    else:
+        status = refusal_of_follow_ups(store, execution, graph.usage)
+    if status is not None:
+        return WorkflowResult(status)
     index = store.workflows
     index.graphs[graph.id] = graph
     index.drafts[graph.id] = store.log_time_ms

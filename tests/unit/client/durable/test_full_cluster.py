@@ -356,8 +356,8 @@ async def test_queue_that_is_full_of_jobs_with_follow_ups_drains():
             await world.drain(128)
 
 
-async def test_follow_ups_that_never_fit_use_an_attempt_after_an_hour():
-    async with full(16 * MIB) as world:
+async def test_follow_ups_that_never_fit_use_an_attempt_without_the_last_resort():
+    async with full(16 * MIB, level=LAST_RESORT - 1) as world:
         await world.client.update_queue("big", max_pending=2)
         job = await splitter.submit(world.client, 10)
         async with Worker(world.client, tasks=[splitter]):

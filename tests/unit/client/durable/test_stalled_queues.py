@@ -198,19 +198,90 @@ async def test_a_child_can_leave_a_message_for_its_parent_that_fills_the_queue(c
         assert await results([job], 30) == [None]
 
 
-@pytest.mark.parametrize(("count", "succeeded"), [(3, 5), (300, 0)])
-async def test_follow_ups_of_an_awaited_job_may_fill_the_quota_twice(cluster, count, succeeded):
-    @once
-    async def split(count: int) -> None:
-        for _ in range(count):
-            current_execution().follow_up(split.step(0))
+@once
+async def split(counts: list[int], queue: str = QUEUE) -> None:
+    """Create a tree of follow-ups, with one of `counts` for each of its levels."""
+    for _ in range(counts[0] if counts else 0):
+        current_execution().follow_up(split.with_options(queue=queue).step(counts[1:]))
 
+
+@pytest.mark.parametrize("count", [3, 300])
+async def test_follow_ups_of_an_awaited_job_may_exceed_the_quota(cluster, count):
     @once
     async def parent() -> None:
         await store(300_000)
-        await current_execution().call("child", split.step(count))
+        await current_execution().call("child", split.step([count]))
 
     await parent.submit(cluster.client())
     async with Worker(cluster.client(), tasks=[parent, split]):
         await cluster.advance(seconds=20)
-    assert cluster._node.group.state.counters.succeeded == succeeded
+    assert cluster._node.group.state.counters.succeeded == count + 2
+
+
+async def test_a_tree_of_follow_ups_that_is_wider_than_the_quota_ends(cluster):
+    await cluster.client().update_queue(QUEUE, max_pending=2)
+    await split.submit(cluster.client(), [6, 3, 2])
+    async with Worker(cluster.client(), tasks=[split]):
+        await cluster.advance(minutes=8)
+    assert cluster._node.group.state.counters.succeeded == 1 + 6 + 18 + 36
+
+
+async def test_many_follow_ups_get_through_while_other_jobs_of_their_task_end(cluster):
+    client = cluster.client()
+    await client.update_queue("other", max_pending=2)
+    job = await split.submit(client, [10], "other")
+    async with Worker(client, tasks=[split]):
+        for _ in range(10):
+            await split.submit(client, [])
+            await cluster.advance(seconds=2)
+        assert await results([job], 1) == [None]
+
+
+async def test_follow_ups_that_multiply_get_through_at_growing_intervals(cluster):
+    @once
+    async def double(data: str) -> None:
+        for _ in range(2):
+            current_execution().follow_up(double.step(data))
+
+    await double.submit(cluster.client(), "x" * 60_000)
+    async with Worker(cluster.client(), tasks=[double]):
+        await cluster.advance(minutes=5)
+    assert 5 <= cluster._node.group.state.counters.succeeded <= 8
+
+
+async def test_follow_ups_for_which_the_cluster_has_no_room_use_no_attempt(cluster):
+    client, group = cluster.client(), cluster._node.group
+    await group.commit.propose(SetBudget(Budget(400_000)))
+    await client.update_queue(QUEUE, max_bytes=10_000)
+    job = await split.submit(client, [200])
+    async with Worker(client, tasks=[split]):
+        await cluster.advance(minutes=75)
+        assert group.state.counters.created == 1
+        assert group.dispatcher.stalled_for_ms(QUEUE)
+        await client.update_queue(QUEUE, max_bytes=300_000)
+        assert await results([job], 600) == [None]
+
+
+async def test_added_steps_that_are_uploaded_in_parts_may_exceed_the_quota(cluster):
+    @once
+    async def expand(data: str) -> None:
+        if not data:
+            current_execution().add_steps(*(expand.step(f"{n}" * 30_000) for n in range(20)))
+
+    await Workflow(expand.step("")).submit(cluster.client())
+    async with Worker(cluster.client(), tasks=[expand]):
+        await cluster.advance(seconds=20)
+    assert cluster._node.group.state.counters.succeeded == 21
+
+
+async def test_a_chain_of_calls_with_large_tables_ends(cluster):
+    @once
+    async def descend(depth: int) -> str:
+        for _ in range(4):
+            await store(900_000)
+        run = current_execution()
+        return await (run.call("next", descend.step(depth - 1)) if depth else text(50_000))
+
+    job = await descend.submit(cluster.client(), 3)
+    async with Worker(cluster.client(), tasks=[descend]):
+        assert await results([job], 600) == ["x" * 50_000]
