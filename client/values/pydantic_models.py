@@ -12,7 +12,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, TypeGuard, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeGuard, get_args, get_origin
 
 import msgspec
 
@@ -33,6 +33,24 @@ def is_model_class(kind: object) -> TypeGuard[type[BaseModel]]:
         and issubclass(kind, base)
         and hasattr(kind, "model_dump")
     )
+
+
+def with_discriminator(union: Any) -> Any:
+    """Return a union of models with the literal field that tells them apart, if they have one.
+
+    Otherwise each model's validators would get the data of the others, and may raise any error.
+    """
+    models = get_args(union)
+    if not all(map(is_model_class, models)):
+        return union
+    from pydantic import Discriminator
+
+    for name in models[0].model_fields:
+        kinds = [getattr(each.model_fields.get(name), "annotation", None) for each in models]
+        tags = [tag for kind in kinds for tag in get_args(kind)]
+        if all(get_origin(kind) is Literal for kind in kinds) and len(set(tags)) == len(tags):
+            return Annotated[union, Discriminator(name)]
+    return union
 
 
 def has_constraints(annotation: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import hashlib
+import operator
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -17,7 +18,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_STORED_BYTES, TYPES_KEY, ResultTypes, split_result
-from timeball.client.values import codecs, numpy_values
+from timeball.client.values import codecs, numpy_values, pydantic_models
 from timeball.client.values.annotations import (
     LISTS,
     MAPPINGS,
@@ -262,19 +263,22 @@ def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
 
 
 def type_of(value: Any) -> ValueType | None:
-    """Guess the annotation that a value would have, from its first items."""
+    """Guess the annotation that a value would have, from the types of its items."""
     try:
-        return value_type(_annotation_of(value))
-    except (TypeError, NameError):
+        return value_type(_annotation_of([value]))
+    except (TypeError, NameError, RecursionError):
         return None
 
 
-def _annotation_of(value: Any) -> Any:
-    if type(value) is list and value:
-        return list[_annotation_of(value[0])]  # type: ignore[misc]
-    if type(value) is dict and value:
-        return dict[str, _annotation_of(next(iter(value.values())))]  # type: ignore[misc]
-    return type(value)
+def _annotation_of(values: list[Any]) -> Any:
+    """Return one annotation for all these values."""
+    kinds: dict[type, Any] = {kind: kind for kind in map(type, values)}
+    if items := [item for each in values if type(each) is list for item in each]:
+        kinds[list] = list[_annotation_of(items)]  # type: ignore[misc]
+    if items := [item for each in values if type(each) is dict for item in each.values()]:
+        kinds[dict] = dict[str, _annotation_of(items)]  # type: ignore[misc]
+    union = functools.reduce(operator.or_, kinds.values())
+    return pydantic_models.with_discriminator(union) if len(kinds) > 1 else union
 
 
 _cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
