@@ -4,6 +4,7 @@
     support/model, support/model 2     the responses; never the history, which a replay rebuilds
     support/search 5f3a9c1e/result     a tool call, by a digest of its id and arguments
     support/refund 0b7d44aa/approval   a call that a tool with `uses_durable_calls` makes
+    support/final output               the result of an output function
     support 2/…                        the task's second run of that agent
 
 These names are stored, so a change would repeat the calls of jobs that are in flight.
@@ -17,12 +18,14 @@ import inspect
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 import msgspec
 
+from timeball.client.agents import lost_state
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import STREAM_NAME, clip
 
@@ -31,6 +34,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _USES_DURABLE_CALLS = "_timeball_uses_durable_calls"
 _MAX_LABEL = 64
 _AS_TEXT = "$json"
+_LISTED: ContextVar[tuple[object, list[str]]] = ContextVar("timeball_checkpointed")
 
 
 def uses_durable_calls(tool: F) -> F:
@@ -67,13 +71,35 @@ def checkpointed(function: F) -> F:
 
     @functools.wraps(function)
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        return await checkpoint(name, functools.partial(function, *args, **kwargs))
+        with _skipped_in_replays(name):
+            return await checkpoint(name, functools.partial(function, *args, **kwargs))
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return checkpoint_sync(name, functools.partial(function, *args, **kwargs))
+        with _skipped_in_replays(name):
+            return checkpoint_sync(name, functools.partial(function, *args, **kwargs))
 
     return cast(F, call_async if inspect.iscoroutinefunction(function) else call)
+
+
+def _skipped_in_replays(name: str) -> AbstractContextManager[None]:
+    if (run := durable_run()) is None:
+        return nullcontext()
+    if (listed := _LISTED.get(None)) and listed[0] == run.scope_name:
+        listed[1].append(label(name))
+    return lost_state.watching(name)
+
+
+@contextmanager
+def listing_checkpointed() -> Iterator[list[str]]:
+    """Yield a list that gets the name of each `checkpointed` call in the caller's own scope."""
+    names: list[str] = []
+    outer = _LISTED.set((current_execution().scope_name, names))
+    try:
+        yield names
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            _LISTED.reset(outer)
 
 
 def durable_run() -> ExecutionContext | None:
@@ -98,7 +124,7 @@ async def checkpoint(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
     if (run := durable_run()) is None:
         return await function()
     with run.unchecked():  # arguments such as the history are large, and hold ids and times
-        call = run.checkpoint(run.next_name(_label(name)), function)
+        call = run.checkpoint(run.next_name(label(name)), function)
     return await call
 
 
@@ -107,7 +133,7 @@ def checkpoint_sync(name: str, function: Callable[[], Any]) -> Any:
     if (run := durable_run()) is None:
         return function()
     with run.unchecked():
-        return run.sync.checkpoint(run.next_name(_label(name)), function)
+        return run.sync.checkpoint(run.next_name(label(name)), function)
 
 
 def storable(data: Any) -> Any:
@@ -126,38 +152,12 @@ def restored(stored: Any) -> Any:
 
 
 @contextmanager
-def agent_scope(run: ExecutionContext, name: str, passive: bool = True) -> Iterator[bool]:
-    """Open the scope of one run of an agent. Yield whether it is not the agent's first."""
-    numbered = run.next_name(_label(name))
-    with run.scope(numbered, passive=passive):
-        yield numbered != _label(name)
-
-
-async def check_prompt(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
-    """In an `agent_scope`, notice if a replay would get the stored answers to another prompt.
-
-    The rule for any checkpoint applies. The first run goes on with a warning, because a deploy may
-    have reworded its prompt. A later run fails, because the items of a loop may have shifted.
-    """
-    asked = digest(prompt)
-    if await run.checkpoint("prompt", str, asked) != asked and is_repeat:
-        await run.checkpoint("prompt", str, asked)  # as a repeated name, it is refused
-
-
-def check_prompt_sync(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
-    """Like `check_prompt`, for a plain function."""
-    asked = digest(prompt)
-    if run.sync.checkpoint("prompt", str, asked) != asked and is_repeat:
-        run.sync.checkpoint("prompt", str, asked)
-
-
-@contextmanager
 def tool_scope(run: ExecutionContext, name: str, call_id: str, arguments: str) -> Iterator[None]:
     """Open the scope of one tool call. Pass the id and the arguments as the model sent them.
 
     A model may repeat an id, or send one of any length. Calls that are equal in all are numbered.
     """
-    with run.scope(run.next_name(f"{_label(name)} {digest(call_id, arguments)}")):
+    with run.scope(run.next_name(f"{label(name)} {digest(call_id, arguments)}")):
         yield
 
 
@@ -166,7 +166,7 @@ def digest(*texts: str) -> str:
     return hashlib.sha256(ascii(texts).encode()).hexdigest()[:8]
 
 
-def _label(name: str) -> str:
+def label(name: str) -> str:
     """Return the readable start of a name, which a model may have invented."""
     return re.sub(r"[^\w .:<>-]", "_", name[:_MAX_LABEL]) or "_"
 

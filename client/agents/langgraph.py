@@ -14,18 +14,17 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import copy
 import functools
 import inspect
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from timeball.client.agents import calls, retries
+from timeball.client.agents import calls, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
-from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.transport.scopes import current_loop
@@ -34,20 +33,27 @@ try:
     from langchain import agents
     from langchain.agents.middleware import AgentMiddleware, model_call_limit, tool_call_limit
     from langchain.agents.structured_output import StructuredOutputError
-    from langchain_core import exceptions, messages, runnables
+    from langchain_core import exceptions, runnables
     from langchain_core.callbacks import BaseCallbackHandler
-    from langchain_core.globals import get_llm_cache
     from langchain_core.language_models import BaseChatModel
     from langchain_core.runnables.config import merge_configs
+    from langchain_core.runnables.configurable import DynamicRunnable
     from langchain_core.tools import BaseTool
     from langgraph.checkpoint.base import BaseCheckpointSaver
-    from langgraph.constants import TAG_NOSTREAM
     from langgraph.errors import GraphInterrupt, GraphRecursionError, ParentCommand
     from langgraph.graph.state import CompiledStateGraph
     from langgraph.prebuilt import ToolNode
-    from pydantic import BaseModel
 
-    from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
+    from timeball.client.agents.langgraph_models import (
+        ConfigurableModel,
+        DurableModel,
+        Place,
+        current_place,
+        entering,
+        extended,
+        text_of,
+    )
+    from timeball.client.agents.langgraph_values import ResultCodec
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"this module needs pip install '.[langgraph]', run in a clone of Timeball ({error})",
@@ -56,17 +62,15 @@ except ModuleNotFoundError as error:
 
 if TYPE_CHECKING:
     _Graph = CompiledStateGraph[Any, Any, Any, Any]
-    _Model = BaseChatModel
     _Tool = BaseTool
 else:
-    _Graph = _Model = _Tool = object  # the class that a mixin extends is chosen for each instance
+    _Graph = _Tool = object  # the class that a mixin extends is chosen for each instance
 
 __all__ = ["create_agent", "durable"]
 
 T = TypeVar("T")
 
 _END = object()
-_BATCH_ITEM = "__timeball_batch_item"
 _NO_INTERRUPTS = (
     "a graph cannot be interrupted in a task; wait with current_execution().receive instead, in a "
     "node or in a tool that has uses_durable_calls"
@@ -114,7 +118,7 @@ def durable(
         limits: For a graph, as in `create_agent`.
         token_limits: For a graph, as in `create_agent`.
     """
-    place = _Place(calls.TokenStream(stream), ModelLimits(limits, token_limits))
+    place = Place(calls.TokenStream(stream), ModelLimits(limits, token_limits))
     if isinstance(target, CompiledStateGraph):
         return cast(T, _durable_graph(target, place))
     if stream is not None or place.limits:
@@ -122,30 +126,26 @@ def durable(
         raise TypeError(f"{what} belongs to the graph: durable(builder.compile(), {what}=…)")
     if isinstance(target, runnables.RunnableBinding):
         return cast(T, target.model_copy(update={"bound": durable(target.bound)}))
+    if isinstance(target, runnables.RunnableWithFallbacks):
+        first, *rest = map(durable, target.runnables)
+        return cast(T, target.model_copy(update={"runnable": first, "fallbacks": rest}))
+    if isinstance(target, DynamicRunnable):
+        choices: dict[str, Any] = {"default": durable(target.default)}
+        if others := vars(target).get("alternatives"):
+            choices["alternatives"] = {x: functools.partial(_chosen, others[x]) for x in others}
+        return cast(T, target.model_copy(update=choices))
+    if (configurable := ConfigurableModel.of(target)) is not None:
+        return cast(T, configurable)
     if isinstance(target, BaseChatModel | BaseTool):
-        return _extended(target, _DurableTool if isinstance(target, BaseTool) else _DurableModel)
+        return extended(target, _DurableTool if isinstance(target, BaseTool) else DurableModel)
     raise TypeError(
         f"durable takes a compiled StateGraph, a chat model or a tool, got {type(target).__name__}"
         "; compile a graph first, and wrap a model before you build a chain from it"
     )
 
 
-def _extended(instance: T, mixin: type) -> T:
-    """Return a shallow copy whose class also has the mixin. It shares the model's connections."""
-    plain: Any = copy.copy(instance)
-    if isinstance(instance, mixin):
-        return cast(T, plain)
-    extended: Any = object.__new__(_subclass(mixin, plain.__class__))
-    if isinstance(plain, BaseModel):
-        extended.__setstate__(plain.__getstate__())
-    else:
-        vars(extended).update(vars(plain))
-    return cast(T, extended)
-
-
-@functools.cache
-def _subclass(mixin: type, base: type) -> type:
-    return type(base.__name__, (mixin, base), {"__module__": base.__module__})
+def _chosen(alternative: Any) -> Any:
+    return durable(alternative if isinstance(alternative, runnables.Runnable) else alternative())
 
 
 class _Checkpoints(AgentMiddleware[Any, Any]):
@@ -164,41 +164,11 @@ class _Checkpoints(AgentMiddleware[Any, Any]):
         return await self.wrap_tool_call(request, handler)
 
 
-@dataclass
-class _Place:
-    """The node, tool or model call that is running."""
-
-    tokens: calls.TokenStream = calls.TokenStream(None)  # noqa: RUF009 (it is frozen)
-    limits: ModelLimits = field(default_factory=ModelLimits)
-    owner: BaseChatModel | BaseTool | None = None
-    prompts: set[str] = field(default_factory=set)
-    """The digests of what models have been asked here."""
-    refusal: CheckpointError | None = None
-
-
-_PLACE: contextvars.ContextVar[_Place | None] = contextvars.ContextVar("place", default=None)
-
-
-def _place() -> _Place:
-    return _PLACE.get() or _Place()
-
-
-@contextmanager
-def _entering(place: _Place) -> Iterator[None]:
-    outer = _PLACE.set(place)
-    try:
-        yield
-    finally:
-        _PLACE.reset(outer)
-    if place.refusal is not None:  # a fallback or a middleware has caught it
-        raise place.refusal
-
-
 # --- graphs ----------------------------------------------------------------------------------
 
 
-def _durable_graph(original: _Graph, place: _Place) -> _Graph:
-    graph = _extended(original, _DurableGraph)
+def _durable_graph(original: _Graph, place: Place) -> _Graph:
+    graph = extended(original, _DurableGraph)
     graph.config = merge_configs(graph.config, {"callbacks": [_GUARD]})
     graph.nodes = {}
     for name, node in original.nodes.items():
@@ -226,7 +196,7 @@ class _DurableGraph(_Graph):
         chunks: Any = super().stream(input, config, **options)
         with _graph_context(self, config, options) as (context, is_repeat):
             if run := calls.durable_run():
-                context.run(calls.check_prompt_sync, run, _text_of(input), is_repeat)
+                context.run(runs.check_prompt_sync, run, text_of(input), is_repeat)
             try:
                 while (chunk := context.run(next, chunks, _END)) is not _END:
                     yield chunk
@@ -237,7 +207,7 @@ class _DurableGraph(_Graph):
         chunks = super().astream(input, config, **options)
         with _graph_context(self, config, options) as (context, is_repeat):
             if run := calls.durable_run():
-                await _start(calls.check_prompt(run, _text_of(input), is_repeat), context)
+                await _start(runs.check_prompt(run, text_of(input), is_repeat), context)
                 chunks = _read(chunks, context)
             async with aclosing(cast(Any, chunks)):
                 async for chunk in chunks:
@@ -250,7 +220,7 @@ class _DurableGraph(_Graph):
             return events
 
         async def read() -> AsyncIterator[Any]:
-            with _context_in(calls.agent_scope(run, f"events of {self.name}")) as (context, _):
+            with _context_in(runs.agent_scope(run, f"events of {self.name}")) as (context, _):
                 async with aclosing(_read(events, context)) as chunks:
                     async for chunk in chunks:
                         yield chunk
@@ -289,13 +259,15 @@ def _graph_context(
     if run := calls.durable_run():
         _refuse_own_persistence(graph, config, options)
     scope = (
-        calls.agent_scope(run, graph.name or "agent", _is_passive(run))
+        runs.agent_scope(run, graph.name or "agent", options.get("context"), _is_passive(run))
         if run
-        else nullcontext(False)
+        else nullcontext(None)
     )
     try:
-        with _context_in(scope) as entered:
-            yield entered
+        with _context_in(scope) as (context, agent):
+            yield context, agent is not None and agent.is_repeat
+            if agent is not None:
+                agent.finish()
     except _FINAL_ERRORS as error:
         NonRetryable.mark(error)
         raise
@@ -320,17 +292,11 @@ def _refuse_own_persistence(graph: _Graph, config: Any, options: dict[str, Any])
         raise CheckpointError(_NO_INTERRUPTS)
 
 
-def _text_of(state: object) -> str:
-    """Return the content of an input, without the random ids of its messages."""
-    values = (x.text if isinstance(x, messages.BaseMessage) else x for x in leaves(state))
-    return "\n".join(str(each) for each in values if isinstance(each, str | int | float))
-
-
 class _Node(runnables.Runnable[Any, Any]):
     """Runs a node and its conditional edges in a scope."""
 
     def __init__(
-        self, name: str, node: runnables.Runnable[Any, Any], body: object, place: _Place
+        self, name: str, node: runnables.Runnable[Any, Any], body: object, place: Place
     ) -> None:
         self.name, self._node, self._of_graph = name, node, place
         self._has_tools = isinstance(body, ToolNode)
@@ -340,13 +306,13 @@ class _Node(runnables.Runnable[Any, Any]):
     def invoke(self, input: Any, config: Any = None, **options: Any) -> Any:
         with self._scope(config) as checked:
             if checked:
-                calls.check_prompt_sync(checked, _text_of(input), is_repeat=True)
+                runs.check_prompt_sync(checked, text_of(input), is_repeat=True)
             return self._node.invoke(input, config, **options)
 
     async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
         with self._scope(config) as checked:
             if checked:
-                await calls.check_prompt(checked, _text_of(input), is_repeat=True)
+                await runs.check_prompt(checked, text_of(input), is_repeat=True)
             if self._blocks and calls.durable_run():
                 return await asyncio.to_thread(self._node.invoke, input, config, **options)
             return await self._node.ainvoke(input, config, **options)
@@ -357,14 +323,14 @@ class _Node(runnables.Runnable[Any, Any]):
             return
         with self._scope(config) as checked:  # LangGraph reads to the end, and does nothing else
             if checked:
-                await calls.check_prompt(checked, _text_of(input), is_repeat=True)
+                await runs.check_prompt(checked, text_of(input), is_repeat=True)
             async for chunk in self._node.astream(input, config, **options):
                 yield chunk
 
     @contextmanager
     def _scope(self, config: Any) -> Iterator[ExecutionContext | None]:
         """Yield the run if the input must be checked, because only its position names a `Send`."""
-        with _entering(_Place(self._of_graph.tokens, self._of_graph.limits)):
+        with entering(Place(self._of_graph.tokens, self._of_graph.limits)):
             if (run := calls.durable_run()) is None:
                 self._of_graph.limits.warn_if_ignored()
                 yield None
@@ -374,7 +340,10 @@ class _Node(runnables.Runnable[Any, Any]):
             name = run.next_name(f"{self.name}[{position}]" if is_sent else self.get_name())
             try:
                 with run.scope(name, passive=self._has_tools and _is_passive(run)):
+                    record = runs.ScopeRecord(run) if self._has_tools else None
                     yield run if is_sent and not self._has_tools else None
+                    if record is not None:
+                        record.check_tools()
             except GraphInterrupt as interrupt:
                 raise CheckpointError(_NO_INTERRUPTS) from interrupt
 
@@ -388,12 +357,12 @@ class _Guard(BaseCallbackHandler):
         self._refuse("model", serialized.get("name"))
 
     def on_tool_start(self, serialized: dict[str, Any], *_: Any, **__: Any) -> None:
-        if (owner := _place().owner) is None or owner.name != serialized.get("name"):
+        if (owner := current_place().owner) is None or owner.name != serialized.get("name"):
             self._refuse("tool", serialized.get("name"))
 
     def _refuse(self, kind: str, name: object) -> None:
         if calls.durable_run() is not None:
-            _place().refusal = refusal = CheckpointError(
+            current_place().refusal = refusal = CheckpointError(
                 f"each replay would call the {kind} {name!r} again; use durable({kind}) in its "
                 "place, or call it in a checkpointed function"
             )
@@ -401,125 +370,6 @@ class _Guard(BaseCallbackHandler):
 
 
 _GUARD = _Guard()
-
-
-# --- models ----------------------------------------------------------------------------------
-
-
-class _DurableModel(_Model):
-    def invoke(self, input: Any, config: Any = None, **options: Any) -> Any:
-        model: Any = super()
-        if not _is_intercepted(self):
-            return model.invoke(input, config, **options)
-        request = _Request(self, input, config)
-
-        def call() -> Any:
-            with request.sending():
-                if request.is_streamed:
-                    for chunk in model.stream(input, config, **options):
-                        request.add(chunk)
-                else:
-                    request.add(model.invoke(input, config, **options))
-            return request.dump()
-
-        return request.load(request.checkpoint(ModelLimits.checkpoint_sync, call))
-
-    async def ainvoke(self, input: Any, config: Any = None, **options: Any) -> Any:
-        model: Any = super()
-        if not _is_intercepted(self):
-            return await model.ainvoke(input, config, **options)
-        request = _Request(self, input, config)
-
-        async def call() -> Any:
-            with request.sending():
-                if request.is_streamed:
-                    async for chunk in model.astream(input, config, **options):
-                        request.add(chunk)
-                else:
-                    request.add(await model.ainvoke(input, config, **options))
-            return request.dump()
-
-        return request.load(await request.checkpoint(ModelLimits.checkpoint, call))
-
-    def stream(self, input: Any, config: Any = None, **options: Any) -> Iterator[Any]:
-        if _is_intercepted(self):
-            yield self.invoke(input, config, **options)
-        else:
-            yield from super().stream(input, config, **options)
-
-    async def astream(self, input: Any, config: Any = None, **options: Any) -> AsyncIterator[Any]:
-        if _is_intercepted(self):
-            yield await self.ainvoke(input, config, **options)
-        else:
-            async for chunk in super().astream(input, config, **options):
-                yield chunk
-
-    def batch(self, inputs: Any, config: Any = None, **options: Any) -> list[Any]:
-        """Name each call after its position, because the threads start in any order."""
-        configs = [
-            runnables.patch_config(each, configurable={_BATCH_ITEM: position})
-            for position, each in enumerate(runnables.get_config_list(config, len(inputs)))
-        ]
-        return super().batch(inputs, configs, **options)
-
-
-def _is_intercepted(model: BaseChatModel) -> bool:
-    """A model's own methods call each other, and only the outermost call counts."""
-    place = _place()
-    return place.owner is not model and (place.tokens.is_open or calls.durable_run() is not None)
-
-
-class _Request:
-    """One call of a model."""
-
-    def __init__(self, model: BaseChatModel, prompt: object, config: Any) -> None:
-        config, place = runnables.ensure_config(config), _place()
-        position = config["configurable"].get(_BATCH_ITEM)
-        self.name = "model" if position is None else f"model of item {position}"
-        self._tokens = calls.TokenStream(None) if TAG_NOSTREAM in config["tags"] else place.tokens
-        has_cache = model.cache is not False and (model.cache or get_llm_cache()) is not None
-        self.is_streamed = self._tokens.is_open and not has_cache  # `stream` ignores a cache
-        self._model, self._limits = model, place.limits
-        self._parts: list[Any] = []
-        self._prompt = calls.digest(_text_of(prompt))
-        place.prompts.add(self._prompt)
-        self._is_one_of_several = len(place.prompts) > 1
-
-    def checkpoint(self, method: Callable[..., Any], call: Callable[[], Any]) -> Any:
-        model = getattr(self._model, "model_name", None) or getattr(self._model, "model", "")
-        return method(self._limits, self.name, call, str(model), tokens_of)
-
-    @contextmanager
-    def sending(self) -> Iterator[None]:
-        try:
-            with _entering(_Place(owner=self._model)):
-                yield
-        except Exception as error:
-            retries.mark_provider_error(error)
-            if isinstance(error, exceptions.ModelError) and not error.is_retryable:
-                NonRetryable.mark(error)
-            raise
-
-    def add(self, part: messages.BaseMessage) -> None:
-        self._parts.append(part)
-        self._tokens.write(str(part.text))
-
-    def dump(self) -> Any:
-        first, *rest = self._parts
-        response = messages.message_chunk_to_message(first + rest if rest else first)
-        extras = response.additional_kwargs
-        if isinstance(parsed := extras.get("parsed"), BaseModel):  # its parser also takes a dict
-            extras["parsed"] = parsed.model_dump(mode="json", by_alias=True)
-        return {"prompt": self._prompt, "response": ResultCodec().dump(response)}
-
-    def load(self, stored: Any) -> Any:
-        """The calls of one node are numbered in their order, which threads may not repeat."""
-        if self._is_one_of_several and stored["prompt"] != self._prompt:
-            raise CheckpointMismatch(
-                "a node calls models several times, and this replay would get the answer to "
-                "another prompt; build prompts from checkpoints, and give each thread a run.scope"
-            )
-        return ResultCodec().load(stored["response"])
 
 
 # --- tools -----------------------------------------------------------------------------------
@@ -531,7 +381,8 @@ class _DurableTool(_Tool):
 
         def call() -> Any:
             try:
-                return codec.dump(invoke())
+                with runs.running_tool():
+                    return codec.dump(invoke())
             except ParentCommand as jump:
                 return codec.dump(_jump_of(jump))
 
@@ -546,7 +397,8 @@ class _DurableTool(_Tool):
 
         async def call() -> Any:
             try:
-                return codec.dump(await invoke())
+                with runs.running_tool():
+                    return codec.dump(await invoke())
             except ParentCommand as jump:
                 return codec.dump(_jump_of(jump))
 
@@ -580,15 +432,15 @@ def _returned(result: object) -> object:
 @contextmanager
 def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
     """Yield whether the call is a checkpoint. `ainvoke` of a plain tool comes here twice."""
-    if (run := calls.durable_run()) is None or _place().owner is tool:
+    if (run := calls.durable_run()) is None or current_place().owner is tool:
         yield False
         return
     is_call = isinstance(given, dict) and given.get("type") == "tool_call"
     call_id, arguments = (given["id"], given["args"]) if is_call else ("", given)
     if isinstance(arguments, dict):  # without the state and whatever else is injected
         arguments = {name: arguments.get(name) for name in tool.args}
-    text = json.dumps(arguments, default=_text_of)
+    text = json.dumps(arguments, default=text_of)
     functions = (getattr(tool, name, None) for name in ("func", "coroutine", "_run", "_arun"))
-    place = _Place(limits=_place().limits, owner=tool)
-    with calls.tool_scope(run, tool.name, str(call_id), text), _entering(place):
+    place = Place(limits=current_place().limits, owner=tool)
+    with calls.tool_scope(run, tool.name, str(call_id), text), entering(place):
         yield not any(map(calls.is_marked, functions))

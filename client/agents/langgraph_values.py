@@ -23,7 +23,7 @@ from langgraph.prebuilt import ToolRuntime
 from langgraph.types import Send
 from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
-from timeball.client.agents import calls
+from timeball.client.agents import calls, runs
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 
 _TYPE, _MESSAGES, _ID = "$type", "$messages", "$id of message"
@@ -62,7 +62,7 @@ class ResultCodec:
         """Return the value of the checkpoint."""
         try:
             stored = calls.storable(self._encode(value))
-            self.load(stored)
+            self._decode(calls.restored(stored))
         except (CheckpointMismatch, PydanticUserError, TypeError, ValueError) as error:
             raise CheckpointError(
                 f"a tool or model has run, but its result cannot be stored: {error}; return "
@@ -72,7 +72,12 @@ class ResultCodec:
 
     def load(self, stored: Any) -> Any:
         """Reverse `dump`."""
-        return self._decode(calls.restored(stored))
+        try:
+            return self._decode(calls.restored(stored))
+        except (CheckpointMismatch, TypeError, ValueError) as error:
+            if (run := calls.durable_run()) is None:
+                raise
+            runs.refuse(run, f"a result stored in {run.scope_name!r} does not fit: {error}")
 
     def _encode(self, value: Any) -> Any:
         kind = type(value)

@@ -6,8 +6,8 @@ The acquisitions `support/limits` and `support/limits 2` pay for `support/model`
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -17,12 +17,15 @@ from timeball.client.agents import calls, retries
 from timeball.client.definitions.named_limits import AnyLimit, as_limits
 from timeball.client.durable.methods.acquisitions import uses_of
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.context import current_execution
+from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import MAX_COST, LimitUse
 
 Limits = Iterable[AnyLimit]
 CountTokens = Callable[[Any], int | None]
 """Returns the tokens of a stored response; 0 or None if the provider has not reported them."""
+
+_IN_FLIGHT: list[tuple[ExecutionContext, set[tuple[str, str]]]] = []
+"""The requests of this process that have a place in a limit, with their limits and keys."""
 
 
 class ModelLimits:
@@ -34,6 +37,11 @@ class ModelLimits:
 
     def __bool__(self) -> bool:
         return bool(self._all)
+
+    @property
+    def counts_tokens(self) -> bool:
+        """Whether a streamed request must ask its provider for the usage."""
+        return len(self._all) > len(self._fixed)
 
     def warn_if_ignored(self) -> None:
         """Call this where an agent makes no checkpoints of its own."""
@@ -56,10 +64,12 @@ class ModelLimits:
             self.warn_if_ignored()
             return await calls.checkpoint(name, request)
         uses = uses_of(run, self._all, model=model)
+        acquisition = run.next_name(_name_before(name))
 
         async def call() -> Any:
             try:
-                return await request()
+                with _in_flight(run, acquisition):
+                    return await request()
             except Exception as error:
                 if (pause := pause_after(error)) is not None:
                     with suppress(TimeballError):  # the provider's error matters more
@@ -67,7 +77,7 @@ class ModelLimits:
                             await run.hold_limit(use, pause)
                 raise
 
-        async with await run.acquire(run.next_name(_name_before(name)), *uses) as acquired:
+        async with await run.acquire(acquisition, *uses) as acquired:
             stored = await calls.checkpoint(name, call)
             await acquired.settle(*self._real(uses, count(stored)))
         return stored
@@ -80,10 +90,12 @@ class ModelLimits:
             self.warn_if_ignored()
             return calls.checkpoint_sync(name, request)
         uses = uses_of(run, self._all, model=model)
+        acquisition = run.next_name(_name_before(name))
 
         def call() -> Any:
             try:
-                return request()
+                with _in_flight(run, acquisition):
+                    return request()
             except Exception as error:
                 if (pause := retries.pause_after(error)) is not None:
                     with suppress(TimeballError):
@@ -91,7 +103,7 @@ class ModelLimits:
                             run.sync.hold_limit(use, pause)
                 raise
 
-        with run.sync.acquire(run.next_name(_name_before(name)), *uses) as acquired:
+        with run.sync.acquire(acquisition, *uses) as acquired:
             stored = calls.checkpoint_sync(name, call)
             acquired.settle(*self._real(uses, count(stored)))
         return stored
@@ -99,6 +111,24 @@ class ModelLimits:
     def _real(self, uses: tuple[LimitUse, ...], tokens: int | None) -> list[LimitUse]:
         of_tokens = uses[len(self._fixed) :]
         return [replace(use, cost=min(tokens, MAX_COST)) for use in of_tokens] if tokens else []
+
+
+@contextmanager
+def _in_flight(run: ExecutionContext, acquisition: str) -> Iterator[None]:
+    """Warn if two requests of a job use its one place in a limit at once."""
+    durable = run.start_durable()
+    paid = durable.stored[durable.scopes.qualify(acquisition)].acquisition
+    keys = {(use.name, use.key) for use in paid.limits} if paid and paid.has_places else set()
+    _IN_FLIGHT.append((run, keys))
+    try:
+        if sum(other is run and bool(keys & taken) for other, taken in list(_IN_FLIGHT)) > 1:
+            run.warn(
+                "the job makes model calls in parallel, which share its one place in a limit's "
+                "max_concurrency and so can exceed it; make them in turn, or in child tasks"
+            )
+        yield
+    finally:
+        _IN_FLIGHT.remove((run, keys))
 
 
 def _name_before(name: str) -> str:

@@ -19,8 +19,9 @@ from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanag
 from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
-from timeball.client.agents import calls, retries
+from timeball.client.agents import calls, lost_state, output_functions, retries, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
+from timeball.client.agents.questions import ModelCall
 from timeball.client.handlers.context import NonRetryable, current_execution
 
 try:
@@ -36,6 +37,7 @@ except ModuleNotFoundError as error:
     ) from error
 
 from timeball.client.agents import openai_values as values
+from timeball.client.agents.openai_requests import PARAMETERS, question_of, with_whole_streams
 
 __all__ = ["DurableRunner"]
 
@@ -55,11 +57,18 @@ class DurableRunner:
         stream: The stream to which the text of the models is written as it arrives.
         limits: The named limits that each call of a model takes from, and holds after a 429.
         token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
+        require_finish_reason: Pass False for a provider whose streams never have one.
     """
 
     def __init__(
-        self, *, stream: str | None = None, limits: Limits = (), token_limits: Limits = ()
+        self,
+        *,
+        stream: str | None = None,
+        limits: Limits = (),
+        token_limits: Limits = (),
+        require_finish_reason: bool = True,
     ) -> None:
+        self._is_strict = require_finish_reason
         self._tokens = calls.TokenStream(stream)
         self._limits = ModelLimits(limits, token_limits)
 
@@ -70,11 +79,13 @@ class DurableRunner:
         if calls.durable_run() is None:
             self._limits.warn_if_ignored()
             return await agents.Runner.run(starting_agent, input, **options)
-        run = _Run(self._tokens, self._limits, starting_agent, input, options)
+        run = _Run(self, starting_agent, input, options)
         try:
-            with run.scope(), _marking_errors():
+            with run.scope(options.get("context")), _marking_errors():
                 await run.check_prompt()
-                return await agents.Runner.run(run.agent, input, **run.options)
+                result = await agents.Runner.run(run.agent, input, **run.options)
+                run.record.finish()
+                return result
         finally:
             await run.close()
 
@@ -98,10 +109,10 @@ class DurableRunner:
         if calls.durable_run() is None:
             self._limits.warn_if_ignored()
             return agents.Runner.run_streamed(starting_agent, input, context, **options)
-        run = _Run(self._tokens, self._limits, starting_agent, input, options)
+        run = _Run(self, starting_agent, input, options)
         inner = contextvars.copy_context()  # the caller's own calls stay outside the run's scope
         scopes = ExitStack()
-        inner.run(scopes.enter_context, run.scope())
+        inner.run(scopes.enter_context, run.scope(context))
         try:
             result = inner.run(
                 lambda: agents.Runner.run_streamed(run.agent, input, context, **run.options)
@@ -119,6 +130,8 @@ class DurableRunner:
                     async with aclosing(events()) as opened:
                         async for event in opened:
                             yield event
+                if result.final_output is not None or result.interruptions:  # else it is cancelled
+                    run.record.finish()
             finally:
                 await run.close()
 
@@ -136,12 +149,7 @@ class _Run:
     """One run of an agent in a task."""
 
     def __init__(
-        self,
-        tokens: calls.TokenStream,
-        limits: ModelLimits,
-        agent: Agent[Any],
-        input: Input,
-        options: dict[str, Any],
+        self, runner: DurableRunner, agent: Agent[Any], input: Input, options: dict[str, Any]
     ) -> None:
         if isinstance(input, RunState):
             asking = [each.agent for each in input.get_interruptions()]
@@ -152,18 +160,17 @@ class _Run:
                 )
         config = options.get("run_config") or {}
         is_own = isinstance(config, dict) and "model_provider" not in config
-        self.tokens, self.limits = tokens, limits
+        self.tokens, self.limits, self.is_strict = runner._tokens, runner._limits, runner._is_strict
         self.agent = _durable_agent(agent, {})
         self.options = _durable_options({**options, "run_config": config})
         self._own_provider = self.options["run_config"].model_provider if is_own else None
         self._prompt: str | None = _text_of(input)
-        self._is_repeat = False
 
     @contextmanager
-    def scope(self) -> Iterator[None]:
+    def scope(self, context: object) -> Iterator[None]:
         outer = _RUN.set(self)
         try:
-            with calls.agent_scope(current_execution(), self.agent.name) as self._is_repeat:
+            with runs.agent_scope(current_execution(), self.agent.name, context) as self.record:
                 yield
         finally:
             _RUN.reset(outer)
@@ -172,7 +179,7 @@ class _Run:
         """Check it once. `run_streamed` cannot wait, so it leaves this to the first model call."""
         prompt, self._prompt = self._prompt, None
         if prompt is not None:
-            await calls.check_prompt(current_execution(), prompt, self._is_repeat)
+            await runs.check_prompt(current_execution(), prompt, self.record.is_repeat)
 
     async def close(self) -> None:
         """Close the provider, as the SDK does if the caller has passed none."""
@@ -302,7 +309,22 @@ def _durable_agent(agent: Agent[Any], copies: dict[int, _DurableAgent]) -> Agent
     durable.input_guardrails = _durable_guardrails(original.input_guardrails)
     durable.output_guardrails = _durable_guardrails(original.output_guardrails)
     durable.handoffs = [_durable_handoff(each, copies) for each in original.handoffs]
+    if callable(original.tool_use_behavior):
+        durable.tool_use_behavior = functools.partial(_final_output, original.tool_use_behavior)
     return durable
+
+
+async def _final_output(decide: Any, *args: Any) -> agents.ToolsToFinalOutputResult:
+    async def call() -> dict[str, Any]:
+        return dict(vars(await _called(decide, *args)))
+
+    fields = await output_functions.run_once("tool_use_behavior", call)
+    return agents.ToolsToFinalOutputResult(**fields)
+
+
+async def _called(function: Callable[..., Any], *args: Any) -> Any:
+    result = function(*args)
+    return await result if inspect.isawaitable(result) else result
 
 
 def _durable_handoff(handoff: Any, copies: dict[int, _DurableAgent]) -> Any:
@@ -354,17 +376,14 @@ def _durable_guardrails(guardrails: list[Any] | None) -> list[Any]:
 def _durable_callback(name: str, function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     """Make a checkpoint of each call of a guardrail, or of another callback that decides."""
 
-    async def call(*args: Any) -> Any:
-        result = function(*args)
-        return await result if inspect.isawaitable(result) else result
-
     async def stored_call(*args: Any) -> Any:
-        return values.dump_value(await call(*args))
+        with lost_state.watching(name):
+            return values.dump_value(await _called(function, *args))
 
     async def durable(*args: Any) -> Any:
         with _scope(name, *args):
             if calls.is_marked(function) or _current_run() is None:
-                return await call(*args)
+                return await _called(function, *args)
             return values.load_value(await _checkpoint("result", lambda: stored_call(*args)))
 
     return durable
@@ -398,22 +417,32 @@ class _Model(_Proxy):
     async def _respond(
         self, run: _Run, is_streamed: bool, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> agents.ModelResponse:
-        settings = kwargs.get("model_settings") or args[2]
+        await run.check_prompt()
+        given = dict(zip(PARAMETERS, args, strict=False)) | kwargs
+        settings, model = given["model_settings"], str(getattr(self.wrapped, "model", ""))
+        checks = ModelCall(question_of(given, model))
+        if is_streamed and run.limits.counts_tokens and settings.include_usage is None:
+            counted = replace(settings, include_usage=True)
+            args = tuple(counted if each is settings else each for each in args)
+            kwargs = {name: counted if each is settings else each for name, each in kwargs.items()}
+
+        async def send() -> dict[str, Any]:
+            if not is_streamed:
+                return values.dump_response(await self.wrapped.get_response(*args, **kwargs))
+            sender = with_whole_streams(self.wrapped) if run.is_strict else self.wrapped
+            events = sender.stream_response(*args, **kwargs)
+            return await values.dump_stream(events, run.tokens, settings.preserve_raw_usage)
 
         async def request() -> Any:
+            checks.before_request()
             try:
-                if not is_streamed:
-                    return values.dump_response(await self.wrapped.get_response(*args, **kwargs))
-                events = self.wrapped.stream_response(*args, **kwargs)
-                return await values.dump_stream(events, run.tokens, settings.preserve_raw_usage)
+                return checks.with_question(await send())
             except Exception as error:
                 retries.mark_provider_error(error)
                 raise
 
-        await run.check_prompt()
-        model = str(getattr(self.wrapped, "model", ""))
         limited = functools.partial(run.limits.checkpoint, model=model, count=_tokens_of)
-        stored = await _checkpoint("model", request, limited)
+        stored = checks.answer_in(await _checkpoint("model", request, limited))
         if any(item.get("type") == "configuration_update" for item in stored["output"]):
             _refuse("a replay cannot rebuild a configuration_update; turn off persistent reasoning")
         return values.load_response(stored)
@@ -463,7 +492,7 @@ class _ToolCall(_Proxy):
         tool = self._tool
         with _scope(tool.name, context):
             if _IS_DURABLE_AGENT in vars(tool):
-                with calls.agent_scope(current_execution(), "agent"):
+                with runs.agent_scope(current_execution(), "agent"):
                     return await self._invoke(context, arguments)
             if calls.is_marked(getattr(tool, "__wrapped__", tool.on_invoke_tool)):
                 return await self._invoke(context, arguments)
@@ -488,7 +517,8 @@ class _ToolCall(_Proxy):
         own.request_usage_entries = list(shared.request_usage_entries)
         context.usage = own
         try:
-            output = await self._invoke(context, arguments)
+            with lost_state.shared(context.context), runs.running_tool():
+                output = await self._invoke(context, arguments)
         finally:
             context.usage = shared
         origin = sdk_tools.get_function_tool_origin(self._tool)

@@ -17,8 +17,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from timeball.client.agents import calls, retries
+from timeball.client.agents import calls, lost_state, output_functions, retries, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
+from timeball.client.agents.questions import ModelCall, Question
 from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
 from timeball.client.handlers.context import NonRetryable, current_execution
 
@@ -31,6 +32,8 @@ try:
     from pydantic_ai.toolsets.function import FunctionToolsetTool
     from pydantic_ai.usage import RunUsage
     from pydantic_core import to_json, to_jsonable_python
+
+    from timeball.client.agents.pydantic_requests import WholeStreams, question_of
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"this module needs pip install '.[pydantic-ai]', run in a clone of Timeball ({error})",
@@ -50,6 +53,8 @@ class _AgentRun:
     usage: RunUsage = field(default_factory=RunUsage)
     listings: dict[str, object] = field(default_factory=dict)
     """The latest listing of each toolset."""
+    models: dict[str, Model] = field(default_factory=dict)
+    """The models that the run uses although its `Durable` does not name them."""
 
 
 _AGENT_RUN: ContextVar[_AgentRun] = ContextVar("timeball_agent_run")
@@ -70,7 +75,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
     Args:
         stream: The stream to which the text of the model is written as it arrives.
         name: The start of the checkpoints' names. Default: the agent's `name`, or "agent".
-        models: By any id, the `Model` objects other than the agent's own that a run may use.
+        models: `Model` objects by an id, which a run can pass as its `model`.
         event_stream_handler: Gets the run's events. A replay does not repeat them.
         limits: The named limits that each call of a model takes from, and holds after a 429.
         token_limits: Like `limits`, but the cost is an estimate, which the real tokens replace.
@@ -138,6 +143,30 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             lambda leaf: leaf if isinstance(leaf, covered) else _OwnToolset(leaf)
         )
 
+    # --- models ------------------------------------------------------------------------------
+
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        """In a checkpoint, keep a stream that ends early from being stored as the answer."""
+        is_stored = current_execution(required=False) is not None and not self.in_durable_context
+        return WholeStreams(model) if is_stored else None
+
+    def _find_model_id(self, model: Model) -> str | None:
+        """Accept any model, such as that of `agent.override`: a checkpoint runs in this process.
+
+        `register_model` would keep each run's model for as long as the agent lives.
+        """
+        try:
+            return super()._find_model_id(model)
+        except exceptions.UserError:
+            models = _AGENT_RUN.get().models
+            models[model_id := f"model {len(models)} of the run"] = model
+            return model_id
+
+    @property
+    def _registered_models(self) -> dict[str, Model]:
+        run = _AGENT_RUN.get(None)
+        return super()._registered_models | (run.models if run else {})
+
     # --- one run -----------------------------------------------------------------------------
 
     def get_default_run_id(self) -> str | None:
@@ -161,9 +190,11 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             return await handler()
         outer = _AGENT_RUN.set(_AgentRun(ctx.usage))
         try:
-            with calls.agent_scope(run, self.name) as is_repeat, durable_exec.replay_scope():
-                await calls.check_prompt(run, _text_of(ctx.prompt), is_repeat)
-                return await super().wrap_run(ctx, handler=handler)
+            with runs.agent_scope(run, self.name, ctx.deps) as agent, durable_exec.replay_scope():
+                await runs.check_prompt(run, _text_of(ctx.prompt), agent.is_repeat)
+                result = await super().wrap_run(ctx, handler=handler)
+                agent.finish()
+                return result
         except Exception as error:
             _mark(error)
             raise
@@ -195,6 +226,27 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
                 "no checkpoint and runs again in each replay; make its effects `checkpointed`"
             )
         return result
+
+    async def wrap_output_process(
+        self, ctx: RunContext[Any], *, output_context: Any, output: Any, handler: Any
+    ) -> Any:
+        """Run an output function once, also one that asks the model for another answer."""
+        if not (output_context.has_function and self.in_durable_context) or ctx.partial_output:
+            return await handler(output)
+        raised: Exception | None = None
+
+        async def call() -> dict[str, Any]:
+            nonlocal raised
+            try:
+                return {"output": await handler(output)}
+            except (exceptions.ModelRetry, exceptions.ToolRetryError) as retry:
+                raised = retry
+                return {"retry": str(retry)}
+
+        outcome = await output_functions.run_once(output_context.function_name or "output", call)
+        if "retry" in outcome:
+            raise raised or exceptions.ModelRetry(outcome["retry"])
+        return outcome["output"]
 
     async def dispatch_concurrent_unit(
         self,
@@ -295,11 +347,12 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         operation_id: durable_exec.DurableOperationId,
         name: str,
         body: Callable[[], Awaitable[object]],
+        cache_key: tuple[object, ...],
         **_: object,
     ) -> object:
         match operation_id:
             case durable_exec.ModelRequestId(model_name=model):
-                return await _request(body, model, self._limits)
+                return await _request(body, question_of(cache_key, model), self._limits)
             case durable_exec.ToolsetCallToolId():
                 return await _tool_result(body)
             case durable_exec.ToolsetValidateToolArgumentsId():
@@ -309,7 +362,8 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
             case durable_exec.ToolsetGetInstructionsId(toolset_id=toolset):
                 return await _listing(f"instructions of {toolset}", body)
             case durable_exec.CapabilityOperationId(capability_id=owner, operation=operation):
-                return await _checkpoint(f"{owner}.{operation}", body)
+                with lost_state.watching(operation):
+                    return await _checkpoint(f"{owner}.{operation}", body)
             case durable_exec.EventStreamHandlerId():
                 return await _checkpoint("event", body) if self._stores_events else None
         return await _checkpoint(name.removeprefix(self._prefix), body)
@@ -319,7 +373,7 @@ async def _checkpoint(
     name: str,
     body: Callable[[], Awaitable[object]],
     checkpoint: Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]] = calls.checkpoint,
-) -> object:
+) -> Any:
     """Also tell the instrumentation whether it ran, so that a replay's spans are left out."""
     has_run = False
 
@@ -344,7 +398,8 @@ async def _tool_result(body: Callable[[], Awaitable[Any]]) -> Any:
 
     async def call() -> object:
         requests = usage.requests
-        result = await body()
+        with runs.running_tool():
+            result = await body()
         if usage.requests > requests:
             result["run_usage"] = codec.dump(RunUsage, usage)
         return result
@@ -425,10 +480,15 @@ class ModelFailed(Exception):
     """
 
 
-async def _request(body: Callable[[], Awaitable[Any]], model: str, limits: ModelLimits) -> object:
+async def _request(
+    body: Callable[[], Awaitable[Any]], question: Question, limits: ModelLimits
+) -> object:
+    checks, model = ModelCall(question), question.model
+
     async def call() -> object:
+        checks.before_request()
         try:
-            return await body()
+            return checks.with_question(await body())
         except exceptions.ModelAPIError as error:
             raise ModelFailed(
                 _name_of(type(error)), _fields_of(error), _partial_of(error)
@@ -436,7 +496,7 @@ async def _request(body: Callable[[], Awaitable[Any]], model: str, limits: Model
 
     limited = partial(limits.checkpoint, model=model, count=_tokens_of, pause_after=_pause_after)
     try:
-        return await _checkpoint("model", call, limited)
+        return checks.answer_in(await _checkpoint("model", call, limited))
     except ModelFailed as failed:
         raised = failed.__cause__ or _rebuilt(*failed.args)
     raise raised
@@ -451,7 +511,8 @@ def _tokens_of(stored: Any) -> int:
 def _pause_after(failed: Exception) -> timedelta | None:
     error = failed.__cause__ if isinstance(failed, ModelFailed) else None
     is_429 = getattr(error, "status_code", None) == 429
-    if is_429 or isinstance(error, exceptions.ModelRateLimitError):
+    has_credit = not isinstance(error, exceptions.ModelQuotaExceededError)
+    if has_credit and (is_429 or isinstance(error, exceptions.ModelRateLimitError)):
         return retries.as_pause(_wait_s(failed))
     return None
 

@@ -7,7 +7,8 @@ clauses, see it first and unchanged. The mark counts if the error then fails the
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -23,15 +24,28 @@ _TRANSIENT_STATUSES = (408, 409, 425, 429)
 _PAUSE_S = 1
 _MAX_WAIT_S = 24 * 3_600
 """A header that asks for more is more likely wrong than a quota that lasts so long."""
+_NO_CREDIT = 402
+_STATUS_OF_CODE = {
+    "insufficient_quota": _NO_CREDIT,
+    "billing_error": _NO_CREDIT,
+    "rate_limit_exceeded": 429,
+    "rate_limit_error": 429,
+    "throttlingexception": 429,
+    "context_length_exceeded": 400,
+    "invalid_prompt": 400,
+    "invalid_request_error": 400,
+    "validationexception": 400,
+}
+"""The codes of OpenAI, Anthropic and Bedrock for an error inside a stream, whose status is 200."""
+_MAX_CAUSES = 5
 
 
 def mark_provider_error(error: BaseException) -> None:
-    """Mark an error that has an HTTP response, in the shape of the OpenAI and Anthropic clients."""
+    """Mark an error of the OpenAI, Anthropic, Google or AWS client, or one that it has caused."""
     status, headers = _response_of(error)
     if status is None:
         return
-    # OpenAI reports an account without credit as 429.
-    if getattr(error, "code", None) == "insufficient_quota" or is_permanent(status, headers):
+    if status == _NO_CREDIT or is_permanent(status, headers):
         NonRetryable.mark(error)
     else:
         mark_wait(error, _retry_after_s(headers))
@@ -50,12 +64,38 @@ def as_pause(seconds: float | None) -> timedelta:
 
 
 def _response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
-    response = getattr(error, "response", None)
-    status = getattr(error, "status_code", None) or getattr(response, "status_code", None)
-    if not isinstance(status, int):
-        return None, {}
-    given = getattr(error, "headers", None) or getattr(response, "headers", None) or {}
-    return status, {name.lower(): value for name, value in given.items()}
+    for each in _with_causes(error):
+        status, headers = _own_response_of(each)
+        if isinstance(status, int) and 400 <= status < 600:
+            return status, {name.lower(): value for name, value in headers.items()}
+    # The frameworks keep the code of an error in a stream only in their own error's text.
+    text = " ".join(f"{getattr(each, 'code', '')} {each}" for each in _with_causes(error))
+    words = set(re.findall(r"\w+", text.lower()))
+    return next((status for code, status in _STATUS_OF_CODE.items() if code in words), None), {}
+
+
+def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
+    for _ in range(_MAX_CAUSES):
+        if error is not None:
+            yield error
+            error = error.__cause__
+
+
+def _own_response_of(error: BaseException) -> tuple[object, Mapping[str, str]]:
+    response, code = getattr(error, "response", None), getattr(error, "code", None)
+    if code == "insufficient_quota":  # OpenAI reports it as 429
+        return _NO_CREDIT, {}
+    if isinstance(response, Mapping):  # AWS
+        metadata = response.get("ResponseMetadata", {})
+        is_throttled = response.get("Error", {}).get("Code") == "ThrottlingException"
+        status = 429 if is_throttled else metadata.get("HTTPStatusCode")
+        # Bedrock reports a failure of the model itself as 424.
+        return 502 if status == 424 else status, metadata.get("HTTPHeaders", {})
+    headers = getattr(error, "headers", None) or getattr(response, "headers", None) or {}
+    if isinstance(code, int) and not hasattr(error, "status_code"):  # Google
+        delay = re.search(r"retryDelay\W+([\d.]+)s", str(getattr(error, "details", "")))
+        return code, {"retry-after": delay[1], **headers} if delay else headers
+    return getattr(error, "status_code", None) or getattr(response, "status_code", None), headers
 
 
 def is_permanent(status: int, headers: Mapping[str, str]) -> bool:

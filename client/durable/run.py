@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
@@ -41,7 +41,7 @@ from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Snooze,
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.handlers.user_line import user_line
-from timeball.client.messages import RESTART_CHECKPOINT, Suspension
+from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, Suspension
 from timeball.client.messages.internal_records import CANCELLED
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
@@ -202,6 +202,20 @@ class DurableRun:
             await stop_if_unreached(
                 self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
             )
+
+    @property
+    def stored(self) -> Mapping[str, Checkpoint]:
+        """The checkpoints by name, oldest first."""
+        return self._table.stored
+
+    @property
+    def made(self) -> Collection[str]:
+        """The names of the calls that the handler has made so far."""
+        return self._interruptions.made
+
+    def add_fact(self, name: str, value: object) -> None:
+        """Queue an internal record, which is stored before the next durable call."""
+        self._table.add_value_fact(name, value)
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""

@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -17,7 +26,14 @@ from timeball.client.handlers.limit_methods import (
     RunLimits,
 )
 from timeball.client.handlers.request_methods import BlockingRequestCalls, RequestMethods
-from timeball.client.messages import MAX_DELAY_MS, Delivery, JobCreated, NewJob, Suspension
+from timeball.client.messages import (
+    MAX_DELAY_MS,
+    Checkpoint,
+    Delivery,
+    JobCreated,
+    NewJob,
+    Suspension,
+)
 from timeball.client.messages.durations import either
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
@@ -113,6 +129,7 @@ class OpenScopes(Protocol):
     def current(self) -> Scope | None: ...
     def enter(self, name: str, is_passive: bool) -> AbstractContextManager[None]: ...
     def next_name(self, name: str) -> str: ...
+    def qualify(self, name: str) -> str: ...
 
 
 class Durable(Protocol):
@@ -134,6 +151,11 @@ class Durable(Protocol):
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def write(self, stream: str, value: Any, value_type: Any) -> None: ...
     async def before_change(self, blocking: bool) -> None: ...
+    @property
+    def stored(self) -> Mapping[str, Checkpoint]: ...
+    @property
+    def made(self) -> Collection[str]: ...
+    def add_fact(self, name: str, value: object) -> None: ...
     def key_of(self, name: str) -> str: ...
     def restart(self, value: Any, value_type: Any) -> NoReturn: ...
     def restart_value(self, value_type: Any, default: Any) -> Any: ...

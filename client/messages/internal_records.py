@@ -35,6 +35,7 @@ ENQUEUED = "$enqueued-"  # the responses to enqueues and other changes
 RENEWAL = "$renewal-"  # a later lease has paid for an acquisition again
 SKIP = "$skip-"  # listens for an operator's request to skip a message
 REJECTED = "$rejected-"  # the rejection of a request of the wrong type
+AGENT_ENDED = "$answered-"  # a run of an agent has ended, with this many answers
 KEPT = "$kept-"  # a reply from before the last restart
 
 # Names of writes and calls that create no record.

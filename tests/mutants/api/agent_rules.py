@@ -4,15 +4,16 @@ from mutants.mutant import Mutant
 
 CALLS = "client/agents/calls.py"
 LANGGRAPH = "client/agents/langgraph.py"
+RUNS = "client/agents/runs.py"
 OPENAI = "client/agents/openai_agents.py"
 
 RULES = (
     Mutant(
         "agent-takes-the-answers-to-another-prompt",
         "A replay whose runs have shifted fails.",
-        f"{CALLS}::check_prompt",
-        "!= asked and is_repeat",
-        "!= asked and False",
+        f"{RUNS}::_comparing",
+        "if is_repeat",
+        "if False",
         ["test_a_replay_with_other_prompts_does_not_pass_silently"],
     ),
     Mutant(
@@ -66,9 +67,57 @@ RULES = (
     Mutant(
         "node-takes-the-answer-to-another-prompt",
         "A replay whose model calls have shifted within a node fails.",
-        f"{LANGGRAPH}::_Request.load",
+        "client/agents/langgraph_models.py::_Request.load",
         "self._is_one_of_several and",
         "False and",
-        ["test_a_replay_in_another_order_does_not_get_the_wrong_answers"],
+        ["test_a_node_cannot_swallow_a_mismatch"],
+    ),
+    Mutant(
+        "agent-takes-the-answer-to-another-question",
+        "A stored answer goes only to the question that it answered.",
+        "client/agents/questions.py::ModelCall.answer_in",
+        "if found",
+        "if False",
+        ["test_an_incompatible_deploy_fails_before_any_effect"],
+    ),
+    Mutant(
+        "agent-replaces-another",
+        "An agent with a new name does not get the approval of the old one.",
+        "client/agents/questions.py::ModelCall.before_request",
+        "self._agent.check_not_inserted()",
+        "pass",
+        ["test_an_agent_is_not_replaced_after_an_earlier_wait"],
+    ),
+    Mutant(
+        "agent-asks-again-after-its-end",
+        "A run that has ended makes no new call.",
+        f"{RUNS}::AgentRun.check_new_call",
+        "if self._has_ended",
+        "if False",
+        ["test_another_validator_does_not_change_the_approved_result"],
+    ),
+    Mutant(
+        "agent-ends-at-an-earlier-answer",
+        "A replay of a run uses all its stored answers.",
+        f"{RUNS}::AgentRun.finish",
+        "self._unreached()",
+        "()",
+        ["test_another_validator_does_not_change_the_approved_result"],
+    ),
+    Mutant(
+        "agent-leaves-out-a-tool-call",
+        "A replay makes each stored call of a tool.",
+        f"{RUNS}::ScopeRecord.check_tools",
+        "set(stored) <= set(unreached)",
+        "False",
+        ["test_a_waiting_tool_that_now_rejects_its_arguments_is_a_mismatch"],
+    ),
+    Mutant(
+        "agent-repeats-its-output-function",
+        "An output function runs once.",
+        "client/agents/output_functions.py::run_once",
+        "record.has(numbered)",
+        "False",
+        ["test_an_output_function_runs_once_for_each_answer"],
     ),
 )

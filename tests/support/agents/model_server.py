@@ -18,6 +18,7 @@ OFFLINE = {
     "SSL_CERT_FILE": str(Path(__file__).parents[1] / "loopback.pem"),  # quick to load
 }
 """The environment of each process that runs a framework: no telemetry, no trusted provider."""
+_BEGUN = {"id": "resp_1", "model": "mock", "created_at": 1, "status": "in_progress", "output": []}
 
 
 @dataclass
@@ -40,6 +41,8 @@ class Say:
     """It is streamed halfway, and then nothing follows until the server stops."""
     breaks: bool = False
     """It is streamed halfway, and then the connection is cut."""
+    ends_early: bool = False
+    """It is streamed halfway, and then the response ends without an error."""
 
 
 @dataclass
@@ -49,6 +52,14 @@ class Refuse:
     status: int
     headers: dict = field(default_factory=dict)
     code: str | None = None
+
+
+@dataclass
+class FailInStream:
+    """An error of the Responses API after the status 200, as "response.failed" or "error"."""
+
+    code: str
+    event: str
 
 
 class ModelServer(ThreadingHTTPServer):
@@ -102,17 +113,25 @@ class _Handler(BaseHTTPRequestHandler):
             error = {"message": "refused", "type": answer.code, "code": answer.code}
             self.send_json(answer.status, {"error": error}, answer.headers)
             return
+        if isinstance(answer, FailInStream):
+            error = {"code": answer.code, "message": "failed"}
+            failed = {"response": {**_BEGUN, "status": "failed", "error": error}}
+            self.send_events(
+                {"type": answer.event, **(error if answer.event == "error" else failed)}
+            )
+            return
         text = answer.text if answer.exact else f"{answer.text} {uuid.uuid4().hex[:8]}. "
         calls = [_encode(number, call) for number, call in enumerate(answer.calls)]
         head = {"id": f"chatcmpl-{uuid.uuid4().hex}", "created": 1, "model": body["model"]}
         end = {"index": 0, "finish_reason": "tool_calls" if calls else "stop"}
         usage = {"prompt_tokens": 10, "completion_tokens": 5, "total_tokens": 15}
-        if not (answer.stalls or answer.breaks):
+        if not (answer.stalls or answer.breaks or answer.ends_early):
             self.server.texts.append(text)
         if self.path.endswith("/responses"):
-            self.respond(body, text, calls)
+            self.respond(body, text, calls, answer.ends_early)
         elif body.get("stream"):
-            self.stream(answer, text, calls, head, end, usage)
+            wants_usage = (body.get("stream_options") or {}).get("include_usage")
+            self.stream(answer, text, calls, head, end, usage if wants_usage else None)
         else:
             message = {"role": "assistant", "content": text or None, "tool_calls": calls or None}
             choices = [{**end, "message": message}]
@@ -125,12 +144,14 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_chunk(f"data: {json.dumps(chunk)}\n\n")
 
         self.begin(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
-        is_whole = not (answer.stalls or answer.breaks)
+        is_whole = not (answer.stalls or answer.breaks or answer.ends_early)
         for start in range(0, len(text) if is_whole else len(text) // 2, 4):
             delta = {"role": "assistant", "content": text[start : start + 4]}
             send([{"index": 0, "delta": delta}])
         if answer.stalls:
             self.server.stopping.wait()
+        if answer.ends_early:
+            self.send_chunk("")
         if is_whole:
             for call in calls:
                 send([{"index": 0, "delta": {"role": "assistant", "tool_calls": [call]}}])
@@ -138,8 +159,8 @@ class _Handler(BaseHTTPRequestHandler):
             send([], usage=usage)
             self.send_chunk("data: [DONE]\n\n", "")
 
-    def respond(self, body, text, calls):
-        """Answer in the Responses API, always whole."""
+    def respond(self, body, text, calls, ends_early):
+        """Answer in the Responses API."""
         key = uuid.uuid4().hex
         part = {"type": "output_text", "text": text, "annotations": []}
         message = {"type": "message", "role": "assistant", "status": "completed", "content": [part]}
@@ -158,8 +179,15 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_json(200, response, {})
             return
         pieces = [text[start : start + 4] for start in range(0, len(text), 4)]
-        events = [{"type": "response.output_text.delta", "delta": piece} for piece in pieces]
-        events.append({"type": "response.completed", "response": response})
+        place = {"item_id": f"msg_{key}", "output_index": 1, "content_index": 0}
+        events = [
+            {"type": "response.output_text.delta", "delta": piece, **place} for piece in pieces
+        ]
+        events.append({"type": "response.completed", "response": _BEGUN | response})
+        self.send_events(*(events[:1] if ends_early else events))
+
+    def send_events(self, *events):
+        events = {"type": "response.created", "response": _BEGUN}, *events
         self.begin(200, {"Content-Type": "text/event-stream", "Transfer-Encoding": "chunked"})
         self.send_chunk(*(f"data: {json.dumps(event)}\n\n" for event in events), "")
 

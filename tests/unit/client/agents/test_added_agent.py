@@ -1,4 +1,4 @@
-"""A check before a deploy finds an agent that is added in front of one that has run."""
+"""A check before a deploy finds an agent that is added or swapped under a waiting run."""
 
 import pytest
 from pydantic_ai import Agent
@@ -12,7 +12,7 @@ from timeball.testing import VirtualCluster
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-async def test_replay_finds_an_added_agent_without_asking_a_model(is_named):
+async def test_replay_finds_an_added_or_swapped_agent_without_asking_a_model(is_named):
     async def model(messages, _info):
         asked.append(messages)
         return ModelResponse([TextPart("ok")])
@@ -21,7 +21,8 @@ async def test_replay_finds_an_added_agent_without_asking_a_model(is_named):
         async def order():
             for role in roles:
                 name = role if is_named else None
-                await Agent(FunctionModel(model), name=name, capabilities=[Durable()]).run(role)
+                options = {"name": name, "instructions": role, "capabilities": [Durable()]}
+                await Agent(FunctionModel(model), **options).run("Go.")
             await current_execution().receive("approval")
 
         return release(order)
@@ -31,4 +32,5 @@ async def test_replay_finds_an_added_agent_without_asking_a_model(is_named):
         await started(client := cluster.client(), version("writer"))
         assert not await findings(client, version("writer"))
         assert (await findings(client, version("triage", "writer"))).startswith("error")
+        assert (await findings(client, version("triage"))).startswith("error")
     assert len(asked) == 1

@@ -109,6 +109,7 @@ def test_parallel_tools_wait_and_nothing_repeats(jobs, model, search, effects, a
     waits = [Call("approve", {"order": order}, id="$" * 600 + str(order)) for order in (1, 2)]
     model.script += [Say("Wait.", [*waits, Call("search", {"query": "tea"})]), Say("Done.")]
     agent, results = Agent("support", model=model_at(model.url, api), tools=[search, approve]), []
+    agent.model_settings = agents.ModelSettings(include_usage=True)
 
     assert jobs.start(replayed(agent, results, run)) == "suspended"
     assert jobs.send("approval 2", True) == "suspended"

@@ -432,7 +432,7 @@ def test_a_fallback_model_answers_and_is_replayed(jobs, model, as_capability):
     model.script += [Refuse(429, {"Retry-After": "600"}), Say("Done.")]
     first, second = model_at(model.url, "first"), model_at(model.url, "second")
     if as_capability:
-        agent = Agent(first, capabilities=[ModelFallback(second), Durable(models={"2": second})])
+        agent = Agent(first, capabilities=[ModelFallback(second), Durable()])
     else:
         agent = Agent(FallbackModel(first, second), capabilities=[Durable()])
     assert jobs.run(replayed(agent)) == model.texts[0]
@@ -530,10 +530,13 @@ def test_runs_at_once_and_in_turn_each_keep_their_answers_and_ids(jobs, model):
     assert len({run_id for _, run_id in seen[0]}) == len(model.requests) == 4
 
 
-@pytest.mark.parametrize(("later", "state"), [(["A", "b"], "succeeded"), (["b", "a"], "retry")])
+@pytest.mark.parametrize(
+    ("later", "state"),
+    [(["2030-01-02", "2030-02-01"], "succeeded"), (["2030-01-01", "2030-02-02"], "retry")],
+)
 def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later, state):
     model.script += [echo] * 2
-    agent, prompts = agent_of(model), ["a", "b"]
+    agent, prompts = agent_of(model), ["2030-01-01", "2030-02-01"]
 
     async def ask():
         for prompt in prompts:
@@ -543,7 +546,7 @@ def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later, 
     jobs.start(ask)
     prompts[:] = later
     assert jobs.send("go", None) == state
-    assert "'agent/prompt' was stored for" in jobs.execution().warnings[0]
+    assert "has another input" in str(jobs.cluster.errors or jobs.execution().warnings)
 
 
 def test_the_tools_of_an_own_toolset_class_are_checkpoints(jobs, model, effects):

@@ -1,0 +1,86 @@
+"""Reads the question in a request of the OpenAI Agents SDK, and notices a truncated stream."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import agents
+
+from timeball.client.agents.questions import Question, signature
+
+PARAMETERS = (
+    "system_instructions",
+    "input",
+    "model_settings",
+    "tools",
+    "output_schema",
+    "handoffs",
+)
+"""The first parameters of a model's methods. The SDK passes them by position or by name."""
+
+
+def question_of(given: dict[str, Any], model: str) -> Question:
+    """Return the question, given a request's arguments by name."""
+    items, schema = given["input"], given["output_schema"]
+    items = [{"role": "user", "content": items}] if isinstance(items, str) else [*map(dict, items)]
+    template = (given.get("prompt") or {}).get("id", "")
+    tools = [signature(x.name, getattr(x, "params_json_schema", None)) for x in given["tools"]]
+    is_text = schema is None or schema.is_plain_text()
+    return Question(
+        instructions=[
+            given["system_instructions"] or "",
+            template,
+            *_texts_of(items, "system", "developer"),
+        ],
+        prompt=list(_texts_of(items, "user")),
+        output=[] if is_text else [signature("", schema.json_schema())],
+        tools=tools + [signature(x.tool_name, x.input_json_schema) for x in given["handoffs"]],
+        model=model,
+        called={item["name"] for item in items if item.get("type") == "function_call"},
+    )
+
+
+def _texts_of(items: list[dict[str, Any]], *roles: str) -> Iterator[str]:
+    for content in (item.get("content") or "" for item in items if item.get("role") in roles):
+        for part in [{"text": content}] if isinstance(content, str) else content:
+            file = part.get("image_url") or part.get("file_url") or part.get("file_data")
+            yield part.get("text") or str(file or part.get("file_id")).partition("?")[0]
+
+
+def with_whole_streams(model: Any) -> Any:
+    """Return a model whose streams of Chat Completions raise if they have no finish reason.
+
+    The SDK checks that only at OpenAI's own URL. It has no switch, and its events omit the reason.
+    """
+    fetch = getattr(model, "_fetch_response", None)
+    if fetch is None or not isinstance(model, agents.OpenAIChatCompletionsModel):
+        return model
+
+    async def fetch_checked(*args: Any, **kwargs: Any) -> Any:
+        fetched = await fetch(*args, **kwargs)
+        return (fetched[0], _CheckedStream(fetched[1])) if isinstance(fetched, tuple) else fetched
+
+    strict = copy.copy(model)
+    vars(strict)["_fetch_response"] = fetch_checked
+    return strict
+
+
+class _CheckedStream:
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        is_whole = False
+        async for chunk in self._stream:
+            is_whole |= any(choice.finish_reason for choice in chunk.choices or ())
+            yield chunk
+        if not is_whole:
+            raise agents.ModelBehaviorError(
+                "the model's stream has ended without a finish reason; if this provider never "
+                "sends one, pass require_finish_reason=False to DurableRunner"
+            )

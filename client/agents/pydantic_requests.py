@@ -1,0 +1,85 @@
+"""Reads the question in a request of Pydantic AI, and notices a truncated stream."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+from pydantic_ai import messages
+from pydantic_ai.exceptions import ModelConnectionError
+from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.wrapper import WrapperModel
+
+from timeball.client.agents.questions import Question, signature
+
+
+def question_of(inputs: Sequence[object], model: str) -> Question:
+    """Return the question, given what the framework passes to identify a request."""
+    history = next(each for each in inputs if isinstance(each, list))
+    given = next(each for each in inputs if isinstance(each, ModelRequestParameters))
+    parts = [part for message in history for part in message.parts]
+    system = [part for part in parts if isinstance(part, messages.SystemPromptPart)]
+    schemas = [tool.parameters_json_schema for tool in given.output_tools]
+    schemas += [given.output_object.json_schema] if given.output_object and not schemas else []
+    return Question(
+        instructions=[x.content for x in system]
+        + [x.content for x in given.instruction_parts or ()],
+        prompt=[y for x in parts if isinstance(x, messages.UserPromptPart) for y in _texts_of(x)],
+        output=[signature("", schema) for schema in schemas],
+        tools=[signature(x.name, x.parameters_json_schema) for x in given.function_tools],
+        model=model,
+        called={part.tool_name for part in parts if isinstance(part, messages.ToolCallPart)},
+        is_correction=any(getattr(x, "retry", None) for each in history[-1:] for x in each.parts),
+    )
+
+
+def _texts_of(part: messages.UserPromptPart) -> Iterator[str]:
+    for each in [part.content] if isinstance(part.content, str) else part.content:
+        match each:
+            case str(text) | messages.TextContent(content=text):
+                yield text
+            case messages.BinaryContent():
+                yield each.identifier
+            case messages.FileUrl():
+                yield each.url.partition("?")[0]  # a signature differs each time
+
+
+class WholeStreams(WrapperModel):
+    """Raises if a stream ends before its provider has said that it is complete."""
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[StreamedResponse]:
+        """Send the request through a copy, because the model may also be used outside tasks."""
+        async with _strict(self.wrapped).request_stream(*args, **kwargs) as stream:
+            yield stream
+            is_responses = _is_a(stream, "OpenAIResponsesStreamedResponse")  # it has no switch
+            has_ended = stream.finish_reason or stream.cancelled or stream.state == "suspended"
+            if is_responses and not has_ended and stream.state != "complete":
+                message = "the stream has ended without a complete response"
+                raise ModelConnectionError(self.model_name, message, phase="read")
+
+
+def _is_a(value: object, name: str) -> bool:
+    """Compare classes by name, because the OpenAI client is optional."""
+    return any(each.__name__ == name for each in type(value).__mro__)
+
+
+def _strict(model: Model) -> Model:
+    if isinstance(model, FallbackModel):
+        changes: dict[str, Any] = {"models": [*map(_strict, model.models)]}
+        is_changed = any(x is not y for x, y in zip(changes["models"], model.models, strict=True))
+    elif isinstance(model, WrapperModel):
+        changes = {"wrapped": _strict(model.wrapped)}
+        is_changed = changes["wrapped"] is not model.wrapped
+    else:
+        changes = {
+            "profile": {"openai_chat_streaming_requires_finish_reason": True, **model.profile}
+        }
+        is_changed = _is_a(model, "OpenAIChatModel")
+    if not is_changed:
+        return model
+    strict = object.__new__(type(model))
+    vars(strict).update(vars(model), **changes)
+    return strict

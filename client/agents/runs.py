@@ -1,0 +1,215 @@
+"""One run of an agent: its scope, and the checks that a replay of it takes the stored path.
+
+New code may reject a stored answer that the old code accepted, or the reverse. The run would then
+end with another result, to which the task would apply an approval of the first one. So a replay
+must use every stored answer, and a run that has ended makes no new call.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from itertools import dropwhile, takewhile
+from typing import Any, NoReturn
+
+from timeball.client.agents import calls, lost_state
+from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.handlers.context import ExecutionContext, current_execution
+from timeball.client.handlers.durable_methods import UNCHECKED
+from timeball.client.messages import digest_of, split_result
+from timeball.client.messages.internal_records import AGENT_ENDED, is_internal
+
+_DEFAULT_NAMES = ("agent", "LangGraph")
+_MODEL_CALL = re.compile(r"(?P<node>[^/]+/)?model( \d+)?")
+_TOOL_SCOPE = re.compile(r"(?P<tool>[^/]+) [0-9a-f]{8}( \d+)?/")
+
+_CURRENT: ContextVar[AgentRun | None] = ContextVar("timeball_agent", default=None)
+
+
+def refuse(run: ExecutionContext, what: str, remedy: str = "") -> NoReturn:
+    """Fail the attempt, also if the framework or the task catches the error."""
+    run.start_durable().fail(
+        CheckpointMismatch(
+            f"{what}. If a deploy has changed, added or removed an agent, keep the old code for "
+            f"runs in flight with run.patched or a pinned task{remedy and '. '}{remedy}"
+        )
+    )
+
+
+class ScopeRecord:
+    """The calls that are stored in the caller's scope when it is entered, without its prefix."""
+
+    def __init__(self, run: ExecutionContext) -> None:
+        self.run, self.name = run, str(run.scope_name)
+        self._durable, self._prefix = run.start_durable(), f"{self.name}/"
+        self._earlier = self._inside(self._durable.stored)
+
+    def _inside(self, names: Collection[str]) -> list[str]:
+        return [x.removeprefix(self._prefix) for x in list(names) if x.startswith(self._prefix)]
+
+    def _unreached(self) -> list[str]:
+        made = self._durable.made
+        return [name for name in self._earlier if self._prefix + name not in made]
+
+    def has(self, name: str) -> bool:
+        """Whether an earlier run has stored this call."""
+        return self._durable.scopes.qualify(name) in self._durable.stored
+
+    def value_of(self, name: str) -> Any:
+        """Return the data of a stored call without making that call; None if there is none."""
+        stored = self._durable.stored.get(self._prefix + name)
+        return stored and calls.restored(split_result(stored.value)[0])
+
+    def count_own_calls(self) -> int:
+        """Return how many calls have been made in the scope, apart from those of tools."""
+        return sum(not _TOOL_SCOPE.match(name) for name in self._inside(self._durable.made))
+
+    def check_tools(self, tools: Collection[str] | None = None) -> None:
+        """Fail if a call of these tools, or of any, is left out before the next stored answer."""
+        labels, unreached = set(map(calls.label, tools or ())), self._unreached()
+        for name in unreached:
+            if "/" not in name and _MODEL_CALL.fullmatch(name):
+                return
+            if (scope := _TOOL_SCOPE.match(name)) and (tools is None or scope["tool"] in labels):
+                stored = [each for each in self._earlier if each.startswith(scope[0])]
+                if set(stored) <= set(unreached):
+                    refuse(
+                        self.run,
+                        f"{self.name!r} has called the tool {scope['tool']!r}, but this code "
+                        "lacks that tool or rejects the stored arguments",
+                    )
+
+
+class AgentRun(ScopeRecord):
+    """A run in a task. `is_repeat` says that the task has run an agent of this name before."""
+
+    def __init__(self, run: ExecutionContext, name: str, is_repeat: bool) -> None:
+        super().__init__(run)
+        self.is_repeat, self.is_named = is_repeat, name not in _DEFAULT_NAMES
+        self.is_unrecorded = False
+        """Whether the latest answer is from a release that stored no question and no end."""
+        self._outer = current_agent()
+        self._end = AGENT_ENDED + digest_of(self.name)
+        end = self._durable.stored.get(self._end)
+        self._has_ended = end is not None and end.value == _count_answers(self._earlier)
+
+    def check_new_call(self) -> None:
+        """Call this before a model or a tool really runs."""
+        if self._has_ended:
+            self._refuse_new_call()
+        if self._outer is not None:
+            self._outer.check_new_call()
+
+    def check_not_inserted(self) -> None:
+        """Fail if a new run stands where the task has run another agent, and has then waited.
+
+        It may be that agent with a new name, whose tools would run again and whose new result would
+        get the old approval. A task that has come past that place in any branch is not refused.
+        """
+        if self._outer is not None or _count_answers(self._earlier):
+            return
+        made, stored = self._durable.made, list(self._durable.stored.values())
+        others = [
+            x for x in stored if not is_internal(x.name) and not x.name.startswith(self._prefix)
+        ]
+        ahead = list(takewhile(lambda x: x.name not in made, reversed(others)))[::-1]
+        ahead = list(dropwhile(lambda x: not x.name.endswith("/prompt"), ahead))
+        if all(x.kind == "value" for x in ahead):
+            return
+        waits = (x for x in others if x.kind != "value" and x.name in made)
+        if all(x.status != "pending" and x.end_ms <= ahead[0].end_ms for x in waits):
+            other = ahead[0].name.removesuffix("/prompt")
+            remedy = "If it is only added, you can also run it inside `with run.unchecked():`"
+            refuse(self.run, f"the task now runs {self.name!r} where it has run {other!r}", remedy)
+
+    def check_new_correction(self) -> None:
+        """Call this before a model is really asked to correct its answer."""
+        if self.is_unrecorded:  # then only the task's later calls show that the run had ended
+            names = (name for name in list(self._durable.stored) if not is_internal(name))
+            if any(name not in self._durable.made for name in names):
+                self._refuse_new_call()
+
+    def check_new_tool_call(self) -> None:
+        """Call this before a tool really runs."""
+        self.check_new_call()
+        answers = (x for x in self._unreached() if "/" not in x and _MODEL_CALL.fullmatch(x))
+        match self.value_of(next(answers, "")):
+            case {"question": {"is_correction": True}}:
+                refuse(self.run, f"{self.name!r} would run a tool call that it had rejected")
+
+    def _refuse_new_call(self) -> NoReturn:
+        refuse(
+            self.run,
+            f"the run {self.name!r} had ended, but this code does not accept its stored answers "
+            "and would make a new call",
+        )
+
+    def finish(self) -> None:
+        """Call this when the run has its result, before the task gets it."""
+        for name in filter(_MODEL_CALL.fullmatch, self._unreached()):
+            refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
+        if answers := _count_answers(self._inside(self._durable.stored)):
+            self._durable.add_fact(self._end, answers)
+
+
+def _count_answers(names: list[str]) -> int:
+    return sum(bool(_MODEL_CALL.fullmatch(name.rpartition("/")[2])) for name in names)
+
+
+def current_agent() -> AgentRun | None:
+    """Return the innermost run. A job that runs inline does not inherit that of another."""
+    agent = _CURRENT.get()
+    return agent if agent and agent.run is current_execution(required=False) else None
+
+
+@contextmanager
+def agent_scope(
+    run: ExecutionContext, name: str, state: object = None, passive: bool = True
+) -> Iterator[AgentRun]:
+    """Open the scope of one run of an agent. `state` is its `deps` or `context`."""
+    numbered = run.next_name(calls.label(name))
+    with run.scope(numbered, passive=passive), lost_state.shared(state):
+        outer = _CURRENT.set(agent := AgentRun(run, name, numbered != calls.label(name)))
+        try:
+            yield agent
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                _CURRENT.reset(outer)
+
+
+@contextmanager
+def running_tool() -> Iterator[None]:
+    """Surround a tool's function, inside its checkpoint."""
+    if (agent := current_agent()) is not None:
+        agent.check_new_tool_call()
+    scopes = _TOOL_SCOPE.findall(f"{current_execution().scope_name}/") if agent else []
+    with lost_state.watching(scopes[-1][0] if scopes else "a tool"):
+        yield
+
+
+async def check_prompt(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
+    """In an `agent_scope`, store a digest of the run's input, or compare it with the stored one."""
+    with _comparing(run, asked := calls.digest(prompt), is_repeat):
+        call = run.checkpoint("prompt", str, asked)
+    await call
+
+
+def check_prompt_sync(run: ExecutionContext, prompt: str, is_repeat: bool) -> None:
+    """Like `check_prompt`, for a plain function."""
+    with _comparing(run, asked := calls.digest(prompt), is_repeat):
+        run.sync.checkpoint("prompt", str, asked)
+
+
+def _comparing(run: ExecutionContext, asked: str, is_repeat: bool) -> AbstractContextManager[Any]:
+    """A later run fails, since a loop's items may have shifted. `questions` judges the first."""
+    durable = run.start_durable()
+    stored = durable.stored.get(durable.scopes.qualify("prompt"))
+    if stored is None or stored.value in (asked, None) or UNCHECKED.get():
+        return nullcontext()
+    what = f"{run.scope_name!r} has another input than in an earlier run"
+    if is_repeat:
+        refuse(run, what, "Get a loop's items, and all else that a prompt uses, from a checkpoint")
+    run.warn(f"{what}; build its prompt from the task's arguments and checkpoints")
+    return run.unchecked()

@@ -1,0 +1,216 @@
+"""A deploy under a waiting agent ends with the right result or a mismatch, in each framework.
+
+`suspended-agents-0.16.0.json` has the checkpoints that this release wrote for `Travel`.
+"""
+
+import asyncio
+import json
+import time
+
+import msgspec
+import pytest
+from pydantic import Field, create_model
+
+from support.agents.flights import Flight, Travel
+from support.agents.frameworks import FRAMEWORKS, langgraph, pydantic_ai
+from support.agents.model_server import Call, Say
+from support.building import ROOT
+from timeball.client import (
+    CheckpointMismatch,
+    NonRetryable,
+    current_execution,
+    current_sync_client,
+    task,
+)
+from timeball.client.agents import uses_durable_calls
+from timeball.client.messages import CheckpointWrite, Suspension
+
+RECORDED = ROOT / "tests/compatibility/suspended-agents-0.16.0.json"
+WITH_SEAT = create_model("Flight", number=int, seat=str)
+STRICTER = create_model("Flight", number=(int, Field(gt=2)))
+
+
+def find(city: str) -> str:
+    """Search."""
+    return city
+
+
+ALONE = {"roles": []}
+DEPLOYS = {
+    "a changed prompt": (ALONE, {"prompt": "To Oslo."}, "another prompt"),
+    "changed instructions": (ALONE, {"instructions": "Find a train."}, "other instructions"),
+    "a changed output type": (ALONE, {"output": WITH_SEAT}, "is to a request with"),
+    "a renamed tool": (ALONE, {"tool": find}, "a tool that is gone"),
+    "an added agent": ({}, {"roles": ["Moderate.", "Translate.", "Summarise."]}, "other instr"),
+    "a removed agent": ({}, {"roles": ["Summarise."]}, "other instructions"),
+    "a replaced agent": ({**ALONE, "name": "a"}, {"name": "b"}, "'b' where it has run 'a'"),
+    "swapped agents": ({}, {"roles": ["Summarise.", "Translate."]}, "other instructions"),
+}
+
+
+def waiting(jobs, model, framework, **code):
+    travel = Travel(framework, model)
+    vars(travel).update(code)
+    assert jobs.start(travel.task()) == "suspended", jobs.cluster.errors
+    return travel
+
+
+def mismatch_after_approval(jobs, model, effects):
+    before = len(model.requests), list(effects)
+    state = jobs.send("approval", None)
+    assert (len(model.requests), effects, state) == (*before, "retry")
+    [error] = jobs.cluster.errors
+    assert isinstance(error, CheckpointMismatch)
+    return str(error)
+
+
+@pytest.mark.parametrize("deploy", DEPLOYS)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_an_incompatible_deploy_fails_before_any_effect(jobs, model, framework, deploy):
+    old, new, reason = DEPLOYS[deploy]
+    travel = waiting(jobs, model, framework, **old)
+    rollback, approved = dict(vars(travel)), len(model.requests)
+    vars(travel).update(new)
+    error = mismatch_after_approval(jobs, model, travel.effects)
+    assert all(part in error for part in (reason, "frameworks.py:", "run.patched")), error
+    vars(travel).update(rollback)
+    jobs.cluster.run_until_idle()
+    assert travel.effects == ["searched", f"bought {approved}"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [(Flight, STRICTER, "had ended"), (STRICTER, Flight, "without its stored answer")],
+    ids=["stricter", "looser"],
+)
+@pytest.mark.parametrize("framework", [pydantic_ai, langgraph])
+def test_another_validator_does_not_change_the_approved_result(
+    jobs, model, framework, old, new, reason
+):
+    travel = waiting(jobs, model, framework, **ALONE, output=old)
+    travel.output = new
+    assert reason in mismatch_after_approval(jobs, model, travel.effects)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_waiting_tool_that_now_rejects_its_arguments_is_a_mismatch(jobs, model, framework):
+    async def ask():
+        @uses_durable_calls
+        async def buy(flight: kind) -> None:
+            """Buy."""
+            await current_execution().receive("approval")
+
+        await framework(model.url, tools=[buy])()
+
+    kind = str
+    model.script += [Say(calls=[Call("buy", {"flight": "AZ 1"})]), Say()]
+    assert jobs.start(ask) == "suspended"
+    kind = int
+    assert "rejects the stored arguments" in mismatch_after_approval(jobs, model, [])
+
+
+def test_a_rejected_tool_call_does_not_run_in_a_replay(jobs, model):
+    @uses_durable_calls
+    async def wait() -> None:
+        await current_execution().receive("approval")
+
+    async def ask():
+        def buy(flight: kind) -> None:
+            bought.append(flight)
+
+        await pydantic_ai(model.url, tools=[buy, wait])()
+
+    kind, bought = int, []
+    model.script += [Say(calls=[Call("buy", {"flight": "AZ 1"})]), Say(calls=[Call("wait")])]
+    assert jobs.start(ask) == "suspended"
+    kind = str
+    assert "had rejected" in mismatch_after_approval(jobs, model, bought)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_patch_and_unchecked_let_a_waiting_run_finish(jobs, model, framework):
+    travel = waiting(jobs, model, framework, **ALONE)
+
+    async def plan():
+        if await current_execution().patched("moderate"):
+            await framework(model.url, "Moderate.")()
+        with current_execution().unchecked():
+            return await Travel.plan(travel)
+
+    vars(travel).update(plan=plan, prompt="To Rome, please.", instructions="Find one flight.")
+    jobs.send("approval", None)
+    jobs.finish()
+    assert travel.effects == ["searched", "bought 2"]
+
+
+def test_an_agent_is_not_replaced_after_an_earlier_wait(jobs, model):
+    async def ask():
+        await current_execution().receive("start")
+        await pydantic_ai(model.url, name=name)()
+        await current_execution().receive("approval")
+
+    name = "a"
+    model.script += [Say(), Say()]
+    jobs.start(ask)
+    assert jobs.send("start", None) == "suspended"
+    name = "b"
+    assert "where it has run" in mismatch_after_approval(jobs, model, [])
+
+
+def test_a_new_run_beside_a_branch_that_replays_slowly_is_not_refused(jobs, model):
+    async def first():
+        await current_execution().receive("start")
+        await pydantic_ai(model.url, name="a")()
+
+    async def second():
+        await asyncio.to_thread(time.sleep, 0.3 * len(model.requests[:1]))
+        await pydantic_ai(model.url, name="b")()
+        await current_execution().receive("approval")
+
+    async def ask():
+        await asyncio.gather(first(), second())
+
+    model.script += [Say(), Say()]
+    jobs.start(ask)
+    assert (jobs.send("start", None), len(model.requests)) == ("suspended", 2)
+
+
+def test_a_dead_letter_can_be_replayed_from_inside_a_run_that_had_ended(jobs, model):
+    async def ask():
+        await pydantic_ai(model.url)()
+        await current_execution().checkpoint("after", int)
+        if len(model.requests) == 1:
+            raise NonRetryable("a bad answer")
+
+    model.script += [Say(), Say()]
+    assert jobs.start(ask) == "dead"
+    current_sync_client().replay([jobs.job.execution_id], from_checkpoint="agent/model")
+    jobs.finish()
+    assert len(model.requests) == 2
+
+
+def suspended_by_0_16(jobs, model, framework):
+    travel, client = Travel(framework, model), current_sync_client()
+    jobs.job = task(travel.task(), name="book").enqueue()
+    [held] = client.claim(worker="0.16.0").executions
+    hold = {"execution_id": held.execution_id, "token": held.token}
+    writes = json.loads(RECORDED.read_text("utf-8"))[framework.__name__]
+    client.write_checkpoints([msgspec.convert(each | hold, CheckpointWrite) for each in writes])
+    client.suspend([Suspension(**hold, waiting_for=["approval"])])
+    return travel
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_run_that_0_16_has_suspended_finishes_and_repeats_no_call(jobs, model, framework):
+    travel = suspended_by_0_16(jobs, model, framework)
+    jobs.send("approval", None)
+    jobs.finish()
+    assert (travel.effects, model.requests) == (["bought 4"], [])
+
+
+@pytest.mark.parametrize("change", [{"output": WITH_SEAT}, {"tool": find}], ids=["output", "tool"])
+@pytest.mark.parametrize("framework", [pydantic_ai, langgraph])
+def test_a_run_of_0_16_does_not_ask_again_after_a_deploy(jobs, model, framework, change):
+    travel = suspended_by_0_16(jobs, model, framework)
+    vars(travel).update(change)
+    assert "run.patched" in mismatch_after_approval(jobs, model, travel.effects)
