@@ -16,7 +16,11 @@ from urllib.parse import quote
 
 from timeball.client import messages
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.compatibility.older_servers import comparing_headers, explain_newer_options
+from timeball.client.compatibility.older_servers import (
+    comparing_headers,
+    explain_newer_options,
+    without_apps,
+)
 from timeball.client.definitions.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
@@ -280,7 +284,8 @@ class BaseClient:
             return await transport.drive(steps)
         except InvalidRequest as error:
             explain_newer_options(error)
-            if (body := comparing_headers(call.body, error)) is None or body == call.body:
+            body = comparing_headers(call.body, error) or without_apps(call.body, error)
+            if body is None or body == call.body:
                 raise
         return await self._call(call._replace(body=body), max(1, ends_ms - route.policy.now_ms()))
 

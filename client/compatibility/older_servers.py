@@ -32,6 +32,7 @@ the current request, and reacts to the response.
 | 0.15.0 | `tags` in a worker's description | omits them | `worker.registration` |
 | 0.15.0 | `limits` in a declaration | omits them, and reports them as refused | `api.queues` |
 | 0.17.0 | `apps` and `code` in a worker's description | omits them | `worker.registration` |
+| 0.17.0 | the app of a job | omits it if a repeat is rejected as different | `without_apps` |
 | 0.17.0 | `versions` in a declaration | omits them | `without_unknown` |
 | 0.17.0 | checks of declarations | sends dry runs | `cli.declarations` |
 | 0.17.0 | equivalent fingerprints | finds the stored one by dry runs | `tasks.declared_job` |
@@ -56,6 +57,7 @@ from timeball.client.definitions.headers import APP_HEADER, TRACE_HEADERS, is_ca
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
+    KeyReused,
     MethodNotAllowed,
     NotFound,
     TimeballError,
@@ -182,6 +184,25 @@ class ReportFallback(Generic[Outcome]):
                 if rejected <= omitted:
                     raise
                 omitted |= rejected
+
+
+def without_apps(body: bytes | None, error: TimeballError) -> bytes | None:
+    """If a create differs from the first with its id or key, return it as older clients send it.
+
+    An older server takes the app's header for a part of the request.
+    """
+    if body is None or not isinstance(error, KeyReused) or APP_HEADER.encode() not in body:
+        return None
+    request = msgpack.decode(body)
+    for job in (request, *(request.get("jobs") or ())):
+        headers = call.get("headers") if is_call(call := job.get("payload")) else None
+        if isinstance(headers, dict) and headers.pop(APP_HEADER, None) and not headers:
+            del call["headers"]
+            if (rule := job.get("idempotency")) and rule.get("ignore_headers"):
+                del rule["ignore_headers"]
+                if rule == msgpack.decode(msgpack.encode(messages.Idempotency())):
+                    del job["idempotency"]
+    return msgpack.encode(request)
 
 
 def comparing_headers(body: bytes | None, error: TimeballError) -> bytes | None:

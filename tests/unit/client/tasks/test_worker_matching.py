@@ -6,10 +6,13 @@ from datetime import timedelta
 
 import pytest
 
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
 from timeball.client import (
     App,
     Debounce,
     Every,
+    KeyReused,
     Retry,
     Worker,
     Workflow,
@@ -18,6 +21,7 @@ from timeball.client import (
 )
 from timeball.client.testing import VirtualCluster
 from timeball.client.worker.hosting.process import HostedWorker
+from timeball.cluster.state.schema.feature_levels import JOB_APPS
 
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 
@@ -137,6 +141,24 @@ async def test_app_changes_neither_the_payload_nor_what_an_idempotency_key_compa
     flow = await Workflow(sender("blog").step()).submit(client, idempotency_key="f")
     repeat = await Workflow(sender("web").step()).submit(client, idempotency_key="f")
     assert repeat.id == flow.id
+
+
+@pytest.mark.parametrize("level", [JOB_APPS - 1, JOB_APPS])
+@virtual
+async def test_enqueue_of_an_earlier_release_may_be_repeated_with_its_app(level):
+    nodes = AuthNodes()
+    nodes.levels = {"a": level}
+    client = (await nodes.start()).client()
+    for options in (
+        {"request_id": "a"},
+        {"request_id": "b", "idempotency_key": "b"},
+        {"idempotency_key": "c", "idempotency": messages.Idempotency(ignore_headers=False)},
+    ):
+        first = await client.create(payload={"task": "send", "args": {"seconds": 1}}, **options)
+        repeat = sender("blog").with_options(**options)
+        assert (await repeat.submit(client, 1)).job_id == first.job_id
+        with pytest.raises(KeyReused):
+            await repeat.submit(client, 2)
 
 
 NEW_CODE = {
