@@ -131,6 +131,7 @@ if TYPE_CHECKING:
     from timeball.client.durable.errors import ChildFailed as ChildFailed
     from timeball.client.durable.errors import JobFailed as JobFailed
     from timeball.client.durable.errors import ReceiveTimeout as ReceiveTimeout
+    from timeball.client.durable.errors import TransactionInDoubt as TransactionInDoubt
     from timeball.client.handlers import Handler as Handler
     from timeball.client.handlers import RunIn as RunIn
     from timeball.client.handlers.context import ExecutionCancelled as ExecutionCancelled
@@ -193,7 +194,7 @@ _LAZY = {
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
     "durable.errors": "BlockTimeout CheckpointError CheckpointMismatch ChildFailed JobFailed "
-    "ReceiveTimeout",
+    "ReceiveTimeout TransactionInDoubt",
     "handlers.durable_methods": "BlockingCalls Snooze Suspended",
     "handlers.limit_methods": "Acquired SyncAcquired",
     "handlers.soft_timeout.delivery": "SoftTimeout",

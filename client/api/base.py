@@ -100,6 +100,8 @@ class Environment(NamedTuple):
     wall_clock_ms: Callable[[], int] = wall_ms
     gather_ms: int = GATHER_MS
     elsewhere: Callable[[], AbstractContextManager[None]] = nullcontext
+    wrap_handler: Callable[[Any, Any], Any] | None = None
+    """Takes the handler and the context of an attempt, and returns the handler to call."""
 
 
 Surroundings = Environment

@@ -8,6 +8,7 @@ outside checkpoints really runs. The caller chooses the checkpoints, and judges 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,7 +21,7 @@ from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.run import DurableRun
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
-from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.handlers.executors import Handler, HandlerSpec, call_plain
 from timeball.client.messages import (
     MAX_DELAY_MS,
     MAX_INSTANT_MS,
@@ -33,6 +34,8 @@ from timeball.client.messages import (
 from timeball.client.messages.internal_records import CHANGE, RENEWAL, is_internal
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.transport.scopes import clock_of, current_loop
+
+_ENDINGS = (Exception, Suspended, SystemExit, asyncio.CancelledError, BaseExceptionGroup)
 
 
 @dataclass
@@ -47,6 +50,14 @@ class Replay:
     error: BaseException | None = None
     """What would fail the attempt. This includes a `CheckpointMismatch` that it has caught."""
     suspension: Suspension | None = None
+
+    def note_call(self, call: DurableCall) -> None:
+        """Record a call, on the stack of the code that makes it."""
+        self.calls.append(call)
+
+    def note_change(self) -> None:
+        """Likewise, record a new change."""
+        self.new_changes += 1
 
 
 async def dry_replay(
@@ -63,29 +74,23 @@ async def dry_replay(
     Run this as an asyncio task of its own. It never ends while a branch seems to be working.
     `plain` calls a plain handler. `may_block_loop` says that it does so in the event loop's thread.
     """
-    memory = _MemoryWriter(context)
-    writer = RunWriter(
-        memory.write_async,
-        memory.write,
-        may_block_loop,
-        clock=clock_of(asyncio.get_running_loop()),
-        is_dry=True,
-        on_call=replay.calls.append,
-    )
-    if handler.run_in == "loop":
-        task = asyncio.current_task()
-        writer = writer._replace(task_of=lambda _: task)
-    context.notes[DRY_NOTE] = True
-    context.durable = run = _DryRun(writer, context, replay)
+    task = asyncio.current_task() if handler.run_in == "loop" else None
+    run = _DryRun(context, replay, may_block_loop, task)
     try:
         outcome = await call_handler(handler, middleware, context, plain)
-    except (Exception, Suspended, SystemExit, asyncio.CancelledError, BaseExceptionGroup) as error:  # noqa: BLE001
+    except _ENDINGS as error:
         outcome = error
-    outcome, replay.suspension = run.end(outcome), run.suspension
-    if not isinstance(outcome, BaseException):
-        replay.result = outcome
-    elif replay.suspension is None:
-        replay.error = outcome
+    run.finish(outcome)
+
+
+def dry_replay_blocking(function: Handler, context: ExecutionContext, replay: Replay) -> None:
+    """Like `dry_replay`, for a plain handler in this thread, whose context variables it changes."""
+    run = _DryRun(context, replay, current_loop() is not None, None)
+    try:
+        outcome = call_plain(function, context)
+    except _ENDINGS as error:
+        outcome = error
+    run.finish(outcome)
 
 
 def never_ending(checkpoint: Checkpoint) -> Checkpoint:
@@ -103,15 +108,40 @@ def never_ending(checkpoint: Checkpoint) -> Checkpoint:
 
 
 class _DryRun(DurableRun):
-    def __init__(self, writer: RunWriter, context: ExecutionContext, replay: Replay) -> None:
+    def __init__(
+        self,
+        context: ExecutionContext,
+        replay: Replay,
+        may_block_loop: bool,
+        task: asyncio.Task[Any] | None,
+    ) -> None:
+        memory, loop = _MemoryWriter(context), current_loop()
+        writer = RunWriter(
+            memory.write_async,
+            memory.write,
+            may_block_loop,
+            clock=time.monotonic if loop is None else clock_of(loop),
+            task_of=lambda _: task,
+            is_dry=True,
+            on_call=replay.note_call,
+        )
+        context.notes[DRY_NOTE] = True
         super().__init__(writer, context)
-        self._replay = replay
+        self._replay, context.durable = replay, self
+
+    def finish(self, outcome: object) -> None:
+        """Record how the handler has ended."""
+        outcome, self._replay.suspension = self.end(outcome), self.suspension
+        if not isinstance(outcome, BaseException):
+            self._replay.result = outcome
+        elif self.suspension is None:
+            self._replay.error = outcome
 
     async def before_change(self, blocking: bool) -> None:
         """Never return, so that the change is not made."""
         await super().before_change(blocking)
         if not (self._decision.is_made or self._decision.has_ended):
-            self._replay.new_changes += 1
+            self._replay.note_change()
             wait = ReceiveCall(CHANGE, Any, None)
             wait.name = f"{CHANGE}{self._replay.new_changes}"
             await self._call_runner.perform(wait, blocking or current_loop() is None)

@@ -1,6 +1,7 @@
 """The errors of durable calls.
 
 CheckpointMismatch       the stored checkpoints do not fit the code; retried
+TransactionInDoubt       the database cannot say whether a transaction has committed; retried
 NonRetryable
 ├── CheckpointError      a durable call is misused, or the cluster has refused it
 │   └── CheckpointTypeError  also a TypeError
@@ -35,6 +36,13 @@ class CheckpointMismatch(RetriedAnyway):
     The attempt is retried, because another worker may have code that fits. It fails even if the
     handler catches this, and each later durable call, enqueue, message or stream item raises it
     again. Only the error about a message of the wrong type can be handled.
+    """
+
+
+class TransactionInDoubt(RetriedAnyway):
+    """The database cannot say whether a `run.transaction` has committed, as during an outage.
+
+    The attempt fails even if the handler catches this. Its retry finds out.
     """
 
 

@@ -24,6 +24,7 @@ from timeball.client.durable.methods.call_runner import CallRunner
 from timeball.client.durable.methods.job_waits import JobWait
 from timeball.client.durable.methods.new_changes import stop_if_unreached
 from timeball.client.durable.methods.requests import REQUEST_CALLS, ask
+from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.introspection import calling_line
 from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCall, ReceiveCall
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
@@ -54,6 +55,7 @@ _CALLS: dict[str, type[DurableCall]] = {
     **REQUEST_CALLS,
     "acquire": AcquireCall,
     "wait_for": JobWait,
+    "transaction": TransactionCall,
 }
 _REPORTING: ContextVar[Decision | None] = ContextVar("timeball_reporting", default=None)
 """Set for the hooks and middleware that handle a run's error, which may enqueue an alert."""
@@ -160,6 +162,10 @@ class DurableRun:
         """Make the call of `receive_request`, whose reply has the same form."""
         return self.start("receive_request", blocking, name, *args, self._context, blocking)
 
+    def transaction(self, blocking: bool, name: str, *args: Any) -> Any:
+        """Make the call of `transaction`."""
+        return self.start("transaction", blocking, name, *args, self._context)
+
     def ask(self, blocking: bool, name: str, *args: Any) -> Any:
         """Make the calls of `ask`. Return the reply with `blocking`, and else a coroutine."""
         asking = ask(self.start, blocking, name, *args)
@@ -198,6 +204,8 @@ class DurableRun:
 
     async def before_change(self, blocking: bool) -> None:
         """Return if the task may make an enqueue or another change that is not in its log."""
+        if self._call_runner.transactions.unfinished and self._interruptions.has_unqueued:
+            await self._call_runner.transactions.until_resolved(blocking or not current_loop())
         if not (self._decision.is_made or self._decision.has_ended):
             await stop_if_unreached(
                 self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
@@ -379,6 +387,17 @@ class DurableRun:
         self._table.streams.rewind()
         self._waits.sequencer.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
+
+    def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
+        """Replace the writer's `on_call`."""
+        self._call_runner.on_call = on_call
+
+    def checkpoints_for_replay(self) -> list[Checkpoint]:
+        """Return what the next run would get if this one suspended now. Nothing is written."""
+        self._waits.before_suspending()
+        self._waits.sequencer.order.queue_facts()
+        self._table.collect_facts()
+        return self._table.with_queued()
 
     def _awaited(self, call: DurableCall) -> Coroutine[Any, Any, Any]:
         self._unawaited.pop(call.name, None)

@@ -16,7 +16,8 @@ token that it has seen and rejects lower ones:
         if first:
             connection.execute("INSERT INTO payments …")
 
-Both write a marker row in the same transaction as the block's writes.
+Both write a marker row in the same transaction as the block's writes. `create_tables` and `forget`
+also create and clean the table of `run.transaction`.
 """
 
 from timeball.client.fencing.stale import StaleToken, check

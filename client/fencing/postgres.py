@@ -35,6 +35,16 @@ TABLES: tuple[LiteralString, ...] = (
         at timestamptz NOT NULL DEFAULT now()
     )
     """,
+    """
+    CREATE TABLE IF NOT EXISTS timeball_transactions (
+        key text PRIMARY KEY,
+        token bigint NOT NULL,
+        state text NOT NULL,
+        call_hash bigint NOT NULL,
+        value bytea,
+        at timestamptz NOT NULL DEFAULT now()
+    )
+    """,
 )
 """The statements that create the tables, for use in a migration."""
 
@@ -54,7 +64,10 @@ _ONCE: LiteralString = """
 _FORGET: tuple[LiteralString, ...] = (
     "DELETE FROM timeball_fences WHERE at < now() - %s * interval '1 second'",
     "DELETE FROM timeball_effects WHERE at < now() - %s * interval '1 second'",
+    "DELETE FROM timeball_transactions WHERE at < now() - %s * interval '1 second'",
 )
+_HAS_TRANSACTIONS: LiteralString = "SELECT 1 WHERE to_regclass('timeball_transactions') IS NOT NULL"
+"""The table of `run.transaction` is optional."""
 _SAVEPOINT: LiteralString = "SAVEPOINT timeball_block"
 _RELEASE: LiteralString = "RELEASE SAVEPOINT timeball_block"
 """Fails unless the transaction that holds the mark is still open and has not failed. COMMIT does
@@ -204,9 +217,11 @@ def forget(connection: Connection, *, older_than_s: int) -> int:
     A deleted marker protects nothing. Choose an age longer than any worker could be delayed and any
     dead letter could wait for a replay.
     """
-    cursors = [connection.cursor() for _ in _FORGET]
-    with _transaction(connection, "forget"):
-        for cursor, statement in zip(cursors, _FORGET, strict=True):
+    with _transaction(connection, "forget") as lookup:
+        lookup.execute(_HAS_TRANSACTIONS)
+        statements = _FORGET if lookup.fetchall() else _FORGET[:-1]
+        cursors = [connection.cursor() for _ in statements]
+        for cursor, statement in zip(cursors, statements, strict=True):
             cursor.execute(statement, (older_than_s,))
     return sum(cursor.rowcount for cursor in cursors)  # in pipeline mode, known only now
 

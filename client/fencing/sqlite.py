@@ -30,6 +30,16 @@ TABLES = (
         at INTEGER NOT NULL DEFAULT (CAST(strftime('%s', 'now') AS INTEGER))
     )
     """,
+    """
+    CREATE TABLE IF NOT EXISTS timeball_transactions (
+        key TEXT PRIMARY KEY,
+        token INTEGER NOT NULL,
+        state TEXT NOT NULL,
+        call_hash INTEGER NOT NULL,
+        value BLOB,
+        at INTEGER NOT NULL DEFAULT (CAST(strftime('%s', 'now') AS INTEGER))
+    )
+    """,
 )
 """The statements that create the tables, for use in a migration. `at` is in epoch seconds."""
 
@@ -43,7 +53,10 @@ _ONCE = "INSERT INTO timeball_effects (key) VALUES (?) ON CONFLICT (key) DO NOTH
 _FORGET = (
     "DELETE FROM timeball_fences WHERE at < CAST(strftime('%s', 'now') AS INTEGER) - ?",
     "DELETE FROM timeball_effects WHERE at < CAST(strftime('%s', 'now') AS INTEGER) - ?",
+    "DELETE FROM timeball_transactions WHERE at < CAST(strftime('%s', 'now') AS INTEGER) - ?",
 )
+_HAS_TRANSACTIONS = "SELECT 1 FROM sqlite_master WHERE name = 'timeball_transactions'"
+"""The table of `run.transaction` is optional."""
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
@@ -101,7 +114,8 @@ def forget(connection: sqlite3.Connection, *, older_than_s: int) -> int:
     dead letter could wait for a replay.
     """
     with _transaction(connection):
-        return sum(connection.execute(sql, (older_than_s,)).rowcount for sql in _FORGET)
+        statements = _FORGET if connection.execute(_HAS_TRANSACTIONS).fetchall() else _FORGET[:-1]
+        return sum(connection.execute(sql, (older_than_s,)).rowcount for sql in statements)
 
 
 class _TransactionEnded(RuntimeError):

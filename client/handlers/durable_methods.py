@@ -26,6 +26,10 @@ from timeball.client.handlers.limit_methods import (
     RunLimits,
 )
 from timeball.client.handlers.request_methods import BlockingRequestCalls, RequestMethods
+from timeball.client.handlers.transaction_methods import (
+    BlockingTransactionMethods,
+    TransactionMethods,
+)
 from timeball.client.messages import (
     MAX_DELAY_MS,
     Checkpoint,
@@ -172,7 +176,7 @@ class Durable(Protocol):
     def rewind(self) -> None: ...
 
 
-class DurableMethods(RequestMethods, NamedLimitMethods):
+class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods):
     """The methods of `ExecutionContext` for durable tasks."""
 
     __slots__ = ()
@@ -420,7 +424,7 @@ class DurableMethods(RequestMethods, NamedLimitMethods):
         return inside[0].key_of(inside[1])
 
 
-class BlockingCalls(BlockingRequestCalls, BlockingNamedLimitMethods):
+class BlockingCalls(BlockingRequestCalls, BlockingNamedLimitMethods, BlockingTransactionMethods):
     """`ExecutionContext.sync`: the durable calls of a handler in a thread or process."""
 
     __slots__ = ()

@@ -20,6 +20,7 @@ try:
     from timeball.client.testing.enqueued import Enqueued
     from timeball.client.testing.inline import ImmediateCluster, RecordingCluster
     from timeball.client.testing.redirect import allow_real_cluster, forbid_real_clusters
+    from timeball.client.testing.replay_check import ReplayDiffers
     from timeball.client.testing.sync_cluster import SyncVirtualCluster
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
@@ -35,6 +36,7 @@ __all__ = [
     "NotIdle",
     "RealClusterForbidden",
     "RecordingCluster",
+    "ReplayDiffers",
     "SyncVirtualCluster",
     "TimeStood",
     "VirtualCluster",

@@ -23,6 +23,7 @@ from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worke
 from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
+from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.worker import Worker
@@ -68,6 +69,8 @@ class VirtualCluster:
         patience: How long, in real time, virtual time stays frozen for a handler in a thread or
             process, or for an `elsewhere` block. Default: 5 s. `patience_s` takes it in seconds.
         temporary_store: Keep large values in a temporary directory, whatever store is configured.
+        check_replays: Replay each durable task once more when it returns, and fail the test with
+            `ReplayDiffers` if the replay makes other calls or passes other values.
 
     Raises:
         RuntimeError: The event loop is not asyncio's own (uvloop), or already has a cluster.
@@ -86,6 +89,7 @@ class VirtualCluster:
         patience: timedelta | None = None,
         patience_s: float | None = None,
         temporary_store: bool = True,
+        check_replays: bool = False,
     ) -> None:
         if isinstance(given := either("patience", patience, patience_s, "patience_s"), timedelta):
             given = given.total_seconds()
@@ -96,6 +100,7 @@ class VirtualCluster:
         self._tasks = listed_tasks(tasks)
         self._queues = queues
         self._has_store = temporary_store
+        self._replay_checks = ReplayChecks(check_replays)
         self._max_freeze_s = patience_s
         self._rng = Random(seed)
         self._changed = asyncio.Event()
@@ -170,6 +175,7 @@ class VirtualCluster:
         trace: TracebackType | None,
     ) -> None:
         await self._stack.aclose()
+        self._replay_checks.raise_unseen()
 
     # --- using it ----------------------------------------------------------------------------
 
@@ -199,7 +205,7 @@ class VirtualCluster:
     def _environment(self) -> Environment:
         """What makes a client's workers run in virtual time."""
         time = self._parts()[0]
-        return Environment(lambda: time.now_ms, 0, time.elsewhere)
+        return Environment(lambda: time.now_ms, 0, time.elsewhere, self._replay_checks.wrap)
 
     @property
     def way(self) -> VirtualNetwork:

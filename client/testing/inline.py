@@ -54,6 +54,8 @@ class RecordingCluster:
         start: The initial time. Default: the real time.
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds the cluster's randomness.
+        check_replays: Replay each durable task once more when it returns, and fail the test with
+            `ReplayDiffers` if the replay makes other calls or passes other values.
     """
 
     _IMMEDIATE = False
@@ -67,9 +69,10 @@ class RecordingCluster:
         start: Instant | None = None,
         queues: Sequence[str] | None = None,
         seed: int = 0,
+        check_replays: bool = False,
     ) -> None:
         self._catalog = Catalog(tasks)
-        self._rules = Rules(self._IMMEDIATE, retry, raise_errors)
+        self._rules = Rules(self._IMMEDIATE, retry, raise_errors, check_replays)
         self._start, self._queues, self._seed = start, queues, seed
         self._stack = ExitStack()
         self._started: tuple[InlineNode, InlineWorker] | None = None
@@ -106,7 +109,9 @@ class RecordingCluster:
         trace: TracebackType | None,
     ) -> None:
         self._stack.close()
-        hidden = next(filter(self._was_hidden, self._parts()[1].raised), None)
+        worker = self._parts()[1]
+        worker.replay_checks.raise_unseen(worker.raised)
+        hidden = next(filter(self._was_hidden, worker.raised), None)
         if hidden is not None and error is None:
             raise AssertionError(
                 f"a task failed with {hidden!r}, but the code that enqueued it caught the "

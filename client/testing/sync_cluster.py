@@ -48,6 +48,7 @@ class SyncVirtualCluster:
         patience: timedelta | None = None,
         patience_s: float | None = None,
         temporary_store: bool = True,
+        check_replays: bool = False,
     ) -> None:
         self._cluster = VirtualCluster(
             start=start,
@@ -56,6 +57,7 @@ class SyncVirtualCluster:
             patience=patience,
             patience_s=patience_s,
             temporary_store=temporary_store,
+            check_replays=check_replays,
         )
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)

@@ -17,6 +17,7 @@ from timeball.client.durable.record.writers import writer_of
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
+from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
@@ -28,7 +29,7 @@ from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.idle_leases import IdleLeases
-from timeball.client.worker.lease import NEVER_MS, Lease
+from timeball.client.worker.lease import NEVER_MS, Lease, Route
 from timeball.client.worker.redeliveries import Redeliveries
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
@@ -130,7 +131,8 @@ class Session:
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
         for queue, served in queues.items():
-            route, outside = observed(served.route), client.surroundings.elsewhere
+            route = observed(_wrapped(served.route, client.surroundings.wrap_handler))
+            outside = client.surroundings.elsewhere
             runner = HandlerRunner(
                 queue, route, served.concurrency, options.middleware, outside, running, transfers
             )
@@ -351,6 +353,10 @@ class Session:
                 async with asyncio.timeout(None if by_ms() == NEVER_MS else left_ms / 1_000):
                     await self._changed.wait()
         return True
+
+
+def _wrapped(route: Route, wrap: Callable[..., HandlerSpec] | None) -> Route:
+    return route if wrap is None else lambda context: wrap(route(context), context)
 
 
 def _described(queue: str, served: QueueOptions) -> ServedQueue:

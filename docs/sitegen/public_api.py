@@ -45,7 +45,7 @@ PAGES = {
             "Acquired SyncAcquired "
             "BlockingCalls Snooze Suspended ChildFailed JobFailed ReceiveTimeout CheckpointError "
             "TaskRequest SyncTaskRequest RequestFailed ReplyTimeout "
-            "CheckpointMismatch BlockTimeout"
+            "CheckpointMismatch BlockTimeout TransactionInDoubt"
         },
     ),
     "agents": Page(
@@ -137,7 +137,7 @@ PAGES = {
         {
             "timeball.testing": "ImmediateCluster RecordingCluster Enqueued VirtualCluster "
             "SyncVirtualCluster forbid_real_clusters allow_real_cluster RealClusterForbidden "
-            "NotIdle TimeStood Instant"
+            "NotIdle ReplayDiffers TimeStood Instant"
         },
     ),
 }

@@ -26,6 +26,7 @@ from mutants.api import (
     store_rules,
     stream_rules,
     testing_rules,
+    transaction_rules,
 )
 from mutants.dispatch import (
     backup_rules,
@@ -99,6 +100,7 @@ MUTANTS = (
     *member_rules.RULES,
     *store_rules.RULES,
     *testing_rules.RULES,
+    *transaction_rules.RULES,
     *monitoring_rules.RULES,
     *storage_rules.RULES,
     *log_rules.RULES,

@@ -28,6 +28,8 @@ from timeball.client.durable.methods.requests import (
     past_rejections,
     takes_message,
 )
+from timeball.client.durable.methods.transactions.call import TransactionCall
+from timeball.client.durable.methods.transactions.interrupted import InterruptedTransactions
 from timeball.client.durable.observed.branches import current_branch, is_alone
 from timeball.client.durable.record.calls import (
     DeadlineCall,
@@ -83,6 +85,8 @@ class CallRunner:
         waits.on_suspending = self._warn_of_unreached
         self._lock = threading.Lock()
         self.errors = ErrorWriter(context, decision, table, waits)
+        self.transactions = InterruptedTransactions(context, decision, table, waits)
+        self.on_call = writer.on_call
         self.begin()
 
     def begin(self) -> None:
@@ -127,8 +131,8 @@ class CallRunner:
                 self._changes.note_call(call, inputs)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
-        if self._writer.on_call is not None:
-            self._writer.on_call(call)
+        if self.on_call is not None:
+            self.on_call(call)
         self._table.streams.note_call(call)
         self.raised.note_call(branch)
         self._reactions.note_call(call.name)
@@ -155,7 +159,10 @@ class CallRunner:
 
     async def perform(self, call: DurableCall, blocking: bool) -> Any:
         """Return the outcome of an admitted call, or raise its error."""
-        await self._finish([call], blocking)
+        finish = self._finish([call], blocking)
+        if isinstance(call, TransactionCall) and self._may_run(call):
+            finish = self.transactions.guard(call, finish, blocking)
+        await finish
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
             await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)
@@ -175,6 +182,10 @@ class CallRunner:
             mismatch = error  # the sender's mistake, which the task may handle
         await self.errors.raise_unless_skipped(call, mismatch, blocking)
         return await self.perform(call.next_message(), blocking)
+
+    def _may_run(self, call: DurableCall) -> bool:
+        has_ended = call.name in self._table.stored or self._has_stored_end(call.name)
+        return not (has_ended or self._writer.is_dry)
 
     async def first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
         """Return the name and the outcome of the admitted wait that ends first."""
@@ -357,6 +368,8 @@ class CallRunner:
                 await asyncio.sleep(0)  # a cancellation that is due comes before the effect
                 self._waits.add_branch(task)
             await self.errors.store(self.raised, blocking)
+            if self.transactions.unfinished and self._interruptions.has_unqueued:
+                await self.transactions.until_resolved(blocking)
             self._queue_interruptions(branch)
             if task is not None and not isinstance(call, ValueCall | DeadlineCall):
                 timers = self._interruptions.timers_around(call.name, task)

@@ -175,9 +175,9 @@ class ValueCall(DurableCall):
             value = await call()
         else:
             self.in_thread = Future()
-            value = await _in_thread(call, self.in_thread)
+            value = await run_in_thread(call, self.in_thread)
         if inspect.isawaitable(value):
-            value = _wait_blocking(value) if blocking else await value
+            value = wait_blocking(value) if blocking else await value
         return self._encode(value)
 
     async def outlast(self) -> Fields | None:
@@ -414,7 +414,7 @@ def _threads(_pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(_MAX_THREADS, "timeball-checkpoint")
 
 
-def _in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:
+def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:
     """`outcome` gets the function's value or error even if the awaitable is cancelled."""
 
     def guarded() -> Any:
@@ -443,7 +443,8 @@ def _in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[Any]:
     return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)
 
 
-def _wait_blocking(awaitable: Awaitable[Any]) -> Any:
+def wait_blocking(awaitable: Awaitable[Any]) -> Any:
+    """Return the value of an awaitable, from a thread."""
     values = []
 
     async def wait(_: object) -> None:

@@ -36,6 +36,7 @@ from timeball.client.handlers.enqueue_log import MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
 from timeball.client.messages import (
     CONTINUED_CHECKPOINT,
+    MAX_INSTANT_MS,
     MAX_LOADED_BYTES,
     STREAMS_CHECKPOINT,
     Checkpoint,
@@ -210,6 +211,17 @@ class CheckpointTable:
     def has_queued(self, prefix: str) -> bool:
         """Whether a fact whose name starts like this is queued."""
         return any(name.startswith(prefix) for name in list(self._due))
+
+    def with_queued(self) -> list[Checkpoint]:
+        """Return a copy of the table as it would be with the queued values."""
+        table = dict(self.stored)
+        for name, (fact, fields) in list(self._due.items()):
+            if fact.kind == "value" and name not in table:
+                for dropped in fields.get("drop") or ():
+                    table.pop(dropped, None)
+                done = Checkpoint(name, "value", "done", end_ms=MAX_INSTANT_MS)
+                table[name] = replace(done, value=fields.get("value"), call_hash=fact.call_hash)
+        return list(map(copied, table.values()))
 
     def collect_facts(self) -> bool:
         """Queue the changes that the handler has made. Return whether anything is queued."""

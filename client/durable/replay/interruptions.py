@@ -167,6 +167,11 @@ class Interruptions:
         else:
             self._new_expiries[timer] = []
 
+    @property
+    def has_unqueued(self) -> bool:
+        """Whether there is an interruption that the task has not gone on from."""
+        return bool(self._new_cancellations or self._new_expiries)
+
     def queue_facts(self, branch: object, has_open_errors: bool) -> None:
         """Queue what `branch` goes on from; None stands for a suspension.
 

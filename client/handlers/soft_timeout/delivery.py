@@ -49,8 +49,8 @@ IDLE_UNTIL_NOTE = "soft_timeout_idle_until"
 """By `time.monotonic`, when a run has last returned from idleness; infinite while it is idle."""
 _WARN_S = 1.0
 _PROTECTED = ("timeball.client.", "logging.", "importlib.")
-_CALLS_CHECKPOINT = "ValueCall.create"
-"""What this calls is the task's own code again."""
+_CALLS_CHECKPOINT = ("ValueCall.create", "TransactionCall._call_function")
+"""What these call is the task's own code again."""
 _SOCKET_READS = {("socket", "SocketIO.readinto"), ("ssl", "SSLSocket.read")}
 _WRAPPERS = ("async_generator_asend", "anext_awaitable", "coroutine_wrapper")
 """Built-in awaitables that have no attribute for what they await."""
@@ -275,7 +275,7 @@ class LimitedCall:
             return False
         innermost = frame
         while frame is not None and frame is not self._caller:
-            if frame is not innermost and frame.f_code.co_qualname == _CALLS_CHECKPOINT:
+            if frame is not innermost and frame.f_code.co_qualname in _CALLS_CHECKPOINT:
                 return self._caller is not None
             module = f"{frame.f_globals.get('__name__')}."
             if module.startswith(_PROTECTED) and frame.f_code.co_qualname != "Task.__call__":

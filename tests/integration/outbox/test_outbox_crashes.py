@@ -7,14 +7,13 @@ import asyncio
 import os
 import random
 import signal
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from support.restarted_programs import Programs
 from timeball.client import Client, Outbox
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -24,35 +23,6 @@ LIMITS = {"idempotency_window_ms": WINDOW_MS, "request_memory_ms": WINDOW_MS}
 PROJECT = Path(__file__).with_name("project")
 SUBMITTER = (PROJECT / "outbox_shop.py", str(TRANSACTIONS), "0.02")
 WORKER = ("-m", "timeball.client.cli", "worker", "outbox_shop", "--lease=2s", "--log-level=error")
-
-
-class Programs:
-    """Keeps a number of processes running."""
-
-    def __init__(self, count, command, variables, log):
-        self.command, self.variables, self.log = command, variables, log
-        self.processes = [self.start() for _ in range(count)]
-
-    def start(self):
-        with self.log.open("ab") as log:
-            command = [sys.executable, *self.command]
-            return subprocess.Popen(
-                command, env=os.environ | self.variables, stdout=log, stderr=log
-            )
-
-    def restart_killed(self):
-        codes = [one.poll() for one in self.processes]
-        assert set(codes) <= {None, 0, -signal.SIGKILL}, self.log.read_text()
-        self.processes = [self.start() if one.poll() else one for one in self.processes]
-
-    def send(self, number):
-        for one in self.processes:
-            one.send_signal(number)
-
-    def kill(self):
-        self.send(signal.SIGKILL)
-        for one in self.processes:
-            one.wait()
 
 
 def last_number(database):

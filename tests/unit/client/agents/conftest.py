@@ -21,6 +21,7 @@ def model():
 
 
 @pytest.fixture
-def jobs():
-    with RecordingCluster(raise_errors=False) as cluster:
+def jobs(request):
+    marker = request.node.get_closest_marker("timeball")
+    with RecordingCluster(raise_errors=False, **(marker.kwargs if marker else {})) as cluster:
         yield Jobs(cluster)

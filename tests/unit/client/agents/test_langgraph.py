@@ -208,6 +208,7 @@ def test_a_plain_task_does_not_suspend_while_a_thread_is_on_its_way_to_a_tool(
     assert (jobs.start(replayed(agent, "invoke")), effects) == ("suspended", ["a"])
 
 
+@pytest.mark.timeball(check_replays=True)
 def test_the_langgraph_code_of_the_guide_works(jobs, model, monkeypatch):
     monkeypatch.setenv("OPENAI_API_BASE", model.url)
     monkeypatch.setenv("OPENAI_API_KEY", "none")

@@ -543,6 +543,7 @@ def test_a_stored_result_with_a_time_zone_keeps_its_class_and_its_text(at):
         assert (type(loaded), repr(loaded)) == (type(value), repr(value))
 
 
+@pytest.mark.timeball(check_replays=True)
 def test_the_code_of_the_guide_works(jobs, model, search, effects, capsys):
     section = (ROOT / "docs/guides/agents.md").read_text().split("\n## OpenAI Agents SDK")[1]
     names = {"__name__": __name__}

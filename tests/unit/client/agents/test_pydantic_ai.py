@@ -326,6 +326,7 @@ def test_work_beside_the_agent_keeps_its_results_in_any_order(jobs, model):
     assert seen == [0, 1, 1, 0]
 
 
+@pytest.mark.timeball(check_replays=True)
 def test_the_code_of_the_guide_works(jobs, model, monkeypatch, capsys):
     monkeypatch.setenv("OPENAI_BASE_URL", model.url)
     monkeypatch.setenv("OPENAI_API_KEY", "none")

@@ -3,6 +3,7 @@
 import ast
 import re
 import sys
+from contextlib import closing
 from types import ModuleType
 
 import pytest
@@ -60,18 +61,27 @@ def load(monkeypatch):
 @pytest.mark.parametrize("guide", PRINTED)
 def test_examples_run_on_a_worker(guide, load, capsys):
     module = load(guide)
-    with SyncVirtualCluster(tasks=module.app, patience_s=60):
+    with SyncVirtualCluster(tasks=module.app, patience_s=60, check_replays=True):
         module.run()
     assert sorted(capsys.readouterr().out.splitlines()) == sorted(PRINTED[guide])
 
 
 def test_durable_examples_run_inline(load, capsys):
     module = load("durable-tasks")
-    with ImmediateCluster(module.app, raise_errors=False):
+    with ImmediateCluster(module.app, raise_errors=False, check_replays=True):
         module.run()
     assert capsys.readouterr().out.splitlines() == PRINTED["durable-tasks"]
 
 
+def test_transaction_of_the_guide_debits_once(load, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (module := load("transactions")).run()
+    with closing(module.connect()) as connection, ImmediateCluster(check_replays=True):
+        connection.execute("CREATE TABLE accounts AS SELECT 1 AS id, 500 AS balance")
+        assert [module.withdraw.enqueue(1).result() for _ in range(2)] == [400, 300]
+
+
+@pytest.mark.timeball(check_replays=True)
 def test_the_test_of_the_durable_guide_passes(load, timeball_recording):
     load("durable-tasks").test_an_order_waits_for_approval(timeball_recording)
 

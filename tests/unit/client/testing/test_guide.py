@@ -18,7 +18,7 @@ filterwarnings = error
 
 def test_examples_of_the_testing_guide_pass_as_written(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
-    assert len(blocks) == 4
+    assert len(blocks) == 5
     (tmp_path / "pytest.ini").write_text(CONFIGURATION)
     (tmp_path / "test_example.py").write_text("\n\n".join(blocks))
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
@@ -26,4 +26,4 @@ def test_examples_of_the_testing_guide_pass_as_written(tmp_path: Path) -> None:
         command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "4 passed" in done.stdout
+    assert "5 passed" in done.stdout

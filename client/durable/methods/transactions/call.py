@@ -1,0 +1,173 @@
+"""`TransactionCall`: runs a function in a transaction, and finds out whether it has committed."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
+from functools import partial
+from random import Random
+from typing import Any, TypeVar
+
+from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.errors import (
+    CheckpointError,
+    CheckpointMismatch,
+    CheckpointTypeError,
+    TransactionInDoubt,
+)
+from timeball.client.durable.methods.transactions.databases import (
+    MIXED,
+    Transaction,
+    begin,
+    sqlstate_of,
+)
+from timeball.client.durable.methods.transactions.rows import Row
+from timeball.client.durable.record.calls import Fields, ValueCall, run_in_thread, wait_blocking
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.executors import is_async
+from timeball.client.transport.scopes import current_loop
+
+log = logging.getLogger("timeball.worker")
+
+T = TypeVar("T")
+_CONFLICTS = ("40001", "40P01")
+"""A serialization failure and a deadlock, after which PostgreSQL expects another try."""
+_MAX_PAUSES_S = [min(0.005 * 2**tries, 1.0) for tries in range(19)]
+
+
+class TransactionCall(ValueCall):
+    """`transaction`. The database is no input of the call, so a deploy may change the library."""
+
+    def __init__(
+        self, name: str, database: object, function: Any, args: Any, kwargs: Any, context: Any
+    ) -> None:
+        self._is_async = is_async(function) and not isinstance(database, str)
+        self._database = database
+        super().__init__(name, function, args, kwargs)
+        self._context: ExecutionContext = context
+        self._running: asyncio.Task[Fields] | None = None
+        self._is_abandoned = self._is_committing = False
+        self.has_failed = False
+        """Whether the database has recorded that the call has not committed."""
+
+    async def create(self, blocking: bool) -> Fields:
+        try:
+            return await (self._run(self._apply, True) if blocking else self._apply_in_task())
+        except (CheckpointError, CheckpointMismatch):
+            raise
+        except Exception as error:
+            if self._context.is_interrupted or (fields := await self.resolve(blocking)) is None:
+                raise
+            text = "execution %s: transaction %r has raised %s, but has committed"
+            log.warning(text, self._context.execution_id, self.name, type(error).__name__)
+            return fields
+
+    async def resolve(self, blocking: bool) -> Fields | None:
+        """Return the checkpoint if any attempt has committed it; else no earlier one can any more.
+
+        If the database cannot tell, the attempt fails even if the task catches the error.
+        """
+        if self._running is not None:
+            await asyncio.wait([self._running])
+        run = self._context.start_durable()
+        try:
+            fields = await self._run(partial(self._row().take, state="failed"), blocking)
+        except (CheckpointError, CheckpointMismatch) as error:
+            run.fail(error)
+        except Exception as error:  # noqa: BLE001 (each library has its own classes)
+            doubt = TransactionInDoubt(
+                f"cannot find out whether transaction {self.name!r} has committed. Check that the "
+                "database is reachable and has the table timeball_transactions, which "
+                f"timeball.client.fencing creates. {type(error).__name__}: {error}"
+            )
+            doubt.__cause__ = error
+            run.fail(doubt)
+        self.has_failed = fields is None
+        return fields
+
+    def _row(self) -> Row:
+        key = self._context.start_durable().key_of(self.name)
+        return Row(self.name, key, self._context.token, self.call_hash)
+
+    async def _apply_in_task(self) -> Fields:
+        """A cancellation reaches the library at most once, so that it can roll back."""
+        self._running = running = asyncio.create_task(self._run(self._apply, False))
+        running.add_done_callback(lambda _: running.cancelled() or running.exception())
+        try:
+            await asyncio.wait([running])
+        except BaseException:
+            self._is_abandoned = True
+            if self._is_async and not self._is_committing:
+                running.cancel()
+            raise
+        return running.result()
+
+    async def _apply(self, transaction: Transaction) -> Fields:
+        row, self._is_committing = self._row(), False
+        if (fields := await row.take(transaction, "open")) is None:
+            self._raise_if_stopped()
+            fields = self._encode(await self._call_function(transaction.connection))
+            await row.finish(transaction, fields)
+            self._raise_if_stopped()
+        self._is_committing = True
+        return fields
+
+    def _raise_if_stopped(self) -> None:
+        self._context.raise_if_cancelled()
+        if self._is_abandoned:
+            raise ExecutionCancelled(f"transaction {self.name!r} was cancelled")
+
+    async def _call_function(self, connection: object) -> object:
+        function = self._function
+        if self._is_async:
+            return await function(connection, *self._args, **self._kwargs)
+        if is_async(function):  # Django's async queries then return to the transaction's thread
+            from asgiref.sync import async_to_sync
+
+            function = async_to_sync(function)
+        if inspect.iscoroutine(value := function(connection, *self._args, **self._kwargs)):
+            value.close()
+            raise CheckpointTypeError(MIXED)
+        return value
+
+    async def _run(self, work: Callable[[Transaction], Awaitable[T]], blocking: bool) -> T:
+        """Commit `work` in an event loop or in a thread, as the library needs."""
+        commit: Callable[[], Coroutine[Any, Any, T]] = partial(self._commit_with_retries, work)
+        result: T
+        if self._is_async:
+            result = wait_blocking(commit()) if blocking else await commit()
+        elif blocking:
+            result = await commit()
+        else:
+            with self._real_io():
+                result = await run_in_thread(lambda: run_sync(commit()), Future())
+        return result
+
+    async def _commit_with_retries(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+        for max_pause_s in _MAX_PAUSES_S:
+            try:
+                return await self._commit(work)
+            except Exception as error:
+                if sqlstate_of(error) not in _CONFLICTS:
+                    raise
+            pause_s = Random().uniform(0, max_pause_s)
+            await asyncio.sleep(pause_s) if self._is_async else time.sleep(pause_s)  # noqa: ASYNC251
+        return await self._commit(work)
+
+    async def _commit(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self._real_io())
+            return await work(await begin(self._database, self._is_async, stack))
+        raise RuntimeError(f"transaction {self.name!r} was rolled back")  # by `psycopg.Rollback`
+
+    def _real_io(self) -> AbstractContextManager[None]:
+        """Keep the virtual time of a test from passing while its event loop waits."""
+        access = self._context.worker_access
+        if access is None or access.target is None or access.target.loop is not current_loop():
+            return nullcontext()
+        return access.target.client.surroundings.elsewhere()

@@ -1,0 +1,144 @@
+"""Opens a connection to the user's database and begins a transaction, with each library.
+
+The outbox's adapters run the statements. With a blocking library no coroutine here suspends.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager
+from typing import Any, NamedTuple
+
+from timeball.client.durable.errors import CheckpointError, CheckpointTypeError
+from timeball.client.outbox.adapters import Borrowed, borrow
+from timeball.client.runtime import django_project
+
+_EXPECTED = (
+    "run.transaction opens its own connection to PostgreSQL or SQLite, so it takes a SQLAlchemy "
+    "engine or sessionmaker, a psycopg pool, a function that connects, or a Django alias"
+)
+_NESTED = "run.transaction must commit by itself, but its connection is in a transaction already"
+MIXED = (
+    "run.transaction needs an `async def` function for an async database, and a plain function "
+    "for a blocking one"
+)
+
+
+class Transaction(NamedTuple):
+    """An open transaction: what the user's function gets, and how to run a statement in it."""
+
+    connection: Any
+    execute: Callable[[str, Sequence[Any]], Awaitable[list[Any]]]
+
+
+async def begin(database: Any, is_async: bool, stack: AsyncExitStack) -> Transaction:
+    """Begin a transaction. The stack commits it or rolls it back, and releases its connection."""
+    if isinstance(database, str) and _is_django_alias(database):
+        return await _begin_django(database, stack)
+    if not hasattr(database, "rollback"):  # a connection may be in use by other tasks
+        if hasattr(database, "dialect"):
+            return await _begin(database.connect, is_async, stack)
+        if hasattr(database, "getconn") and hasattr(database, "connection"):
+            return await _begin(database.connection, is_async, stack)
+        if callable(database):
+            return await _begin(database, is_async, stack)
+    # A string is not shown, because a URL may have a password.
+    got = "a string that is no alias" if isinstance(database, str) else type(database).__name__
+    raise CheckpointTypeError(f"{_EXPECTED}; got {got}")
+
+
+def sqlstate_of(error: BaseException) -> str | None:
+    """Return PostgreSQL's code for an error, which SQLAlchemy or Django may have wrapped."""
+    codes = (getattr(x, y, None) for x in (error, error.__cause__) for y in ("sqlstate", "pgcode"))
+    return next(filter(None, codes), None)
+
+
+async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitStack) -> Transaction:
+    async def enter(manager: Any) -> Any:
+        if not hasattr(manager, "__aenter__") and not hasattr(manager, "__enter__"):
+            raise CheckpointTypeError(f"{_EXPECTED}; it has returned {type(manager).__name__}")
+        if hasattr(manager, "__aenter__") != is_async:
+            raise CheckpointTypeError(MIXED)
+        if is_async:
+            return await stack.enter_async_context(manager)
+        return stack.enter_context(manager)
+
+    if inspect.iscoroutine(opened := connect()):
+        if not is_async:
+            opened.close()
+            raise CheckpointTypeError(MIXED)
+        opened = await opened
+    if isinstance(opened, sqlite3.Connection):  # its own `with` does not close it
+        connection: Any = stack.enter_context(closing(opened))
+    else:
+        connection = await enter(opened)
+    try:
+        borrowed = borrow(connection)
+    except TypeError:
+        got = f"{type(connection).__module__}.{type(connection).__name__}"
+        raise CheckpointTypeError(f"{_EXPECTED}; it has returned {got}") from None
+    if hasattr(connection, "begin"):
+        if connection.in_transaction():
+            raise CheckpointError(f"{_NESTED}; pass the engine or the sessionmaker itself")
+        await enter(connection.begin())
+        await _prepare_sqlalchemy(borrowed)
+    elif isinstance(connection, sqlite3.Connection):
+        await enter(_sqlite_transaction(connection))
+    else:
+        # After a statement such as SET, psycopg's block would only be a savepoint.
+        await connection.commit() if is_async else connection.commit()
+        await enter(connection.transaction())
+    return Transaction(connection, borrowed.execute)
+
+
+async def _prepare_sqlalchemy(borrowed: Borrowed) -> None:
+    try:
+        dialect, _ = await borrowed.describe()
+    except ValueError:
+        raise CheckpointTypeError(f"{_EXPECTED}; this engine has another dialect") from None
+    driver = await borrowed.driver()
+    if getattr(driver, "autocommit", None) is True:
+        raise CheckpointError("run.transaction needs an engine that is not in autocommit mode")
+    if dialect == "sqlite" and not driver.in_transaction:  # the driver begins only at a write
+        await borrowed.execute("BEGIN IMMEDIATE")
+
+
+@contextmanager
+def _sqlite_transaction(connection: sqlite3.Connection) -> Iterator[None]:
+    """With `autocommit=False` a transaction is always open, and with True `commit` does nothing."""
+    if not connection.in_transaction:
+        connection.execute("BEGIN IMMEDIATE")
+    try:
+        yield
+        connection.execute("COMMIT")
+    finally:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+
+def _is_django_alias(name: str) -> bool:
+    if not django_project.is_ready():
+        return False
+    from django.db import connections
+
+    return name in connections
+
+
+async def _begin_django(alias: str, stack: AsyncExitStack) -> Transaction:
+    from django.db import connections, transaction
+
+    from timeball.client.outbox.adapters.django import is_in_atomic, shared
+
+    connection = connections[alias]
+    if connection.vendor not in ("postgresql", "sqlite"):
+        raise CheckpointTypeError(f"{_EXPECTED}; database {alias!r} is {connection.vendor}")
+    if is_in_atomic(connection) or not (connection.in_atomic_block or connection.get_autocommit()):
+        raise CheckpointError(f"{_NESTED}; call it outside atomic(), with autocommit on")
+    stack.enter_context(transaction.atomic(alias))
+
+    async def execute(sql: str, parameters: Sequence[Any]) -> list[Any]:
+        return shared(alias).execute(sql, parameters)
+
+    return Transaction(connection, execute)

@@ -1,0 +1,91 @@
+"""`run.transaction` and `run.sync.transaction`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, TypeVar, overload
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class TransactionMethods:
+    """The method of `ExecutionContext` for database transactions."""
+
+    __slots__ = ()
+
+    def start_durable(self) -> Any:
+        """Return `durable`, which is created on first use (for the worker)."""
+        raise NotImplementedError
+
+    @overload
+    def transaction(
+        self,
+        name: str,
+        database: object,
+        function: Callable[Concatenate[Any, P], Awaitable[T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def transaction(
+        self,
+        name: str,
+        database: object,
+        function: Callable[Concatenate[Any, P], T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Coroutine[Any, Any, T]: ...
+    def transaction(
+        self, name: str, database: object, function: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Like `checkpoint`, for writes to your database that must happen exactly once.
+
+        It calls ``function(connection, *args, **kwargs)`` in a new transaction, and commits the
+        function's value with its writes. The function must not commit or roll back. It runs again
+        after a serialization failure or a deadlock.
+
+        `database` is a SQLAlchemy engine or sessionmaker, a psycopg pool, a function that opens a
+        psycopg or sqlite3 connection, or a Django alias. It needs the tables of
+        `timeball.client.fencing`. An async database needs an async function.
+
+        Raises:
+            TransactionInDoubt: The database is unreachable, or lacks the table.
+        """
+        return self.start_durable().transaction(False, name, database, function, args, kwargs)
+
+
+class BlockingTransactionMethods:
+    """The same method of `ExecutionContext.sync`."""
+
+    __slots__ = ()
+
+    _durable: Any
+
+    @overload
+    def transaction(
+        self,
+        name: str,
+        database: object,
+        function: Callable[Concatenate[Any, P], Awaitable[T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
+    @overload
+    def transaction(
+        self,
+        name: str,
+        database: object,
+        function: Callable[Concatenate[Any, P], T],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> T: ...
+    def transaction(
+        self, name: str, database: object, function: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Like `ExecutionContext.transaction`. A plain function runs in this thread."""
+        return self._durable.transaction(True, name, database, function, args, kwargs)

@@ -1,0 +1,216 @@
+"""`check_replays=True`: replays a durable task in memory when it returns, and compares the runs.
+
+The check wraps the handler, so it runs where the handler does: in a task, a thread or a process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import reprlib
+import sys
+from collections.abc import Iterable
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.durable.dry_replay import Replay, dry_replay, dry_replay_blocking
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.run import DurableRun
+from timeball.client.handlers.context import ExecutionContext, NonRetryable
+from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.handlers.outcomes import encode_result, original_error
+from timeball.client.handlers.user_line import user_line
+from timeball.client.messages import Delivery, Durable
+from timeball.client.messages.internal_records import is_internal
+from timeball.client.values.hashes import hash_of
+
+_NOTE = "replay difference"
+_SPARE_S = 30.0
+"""How much longer than the run its replay may take."""
+_REPLAY_WARNINGS = tuple(
+    f"timeball.client.{module}" for module in ("durable.", "agents.", "handlers.enqueue_log")
+)
+
+
+class ReplayDiffers(AssertionError):
+    """With `check_replays=True`: the replay of a task has made other calls than the task itself."""
+
+
+class ReplayChecks:
+    """The checks of one test cluster."""
+
+    def __init__(self, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
+        self._notes: list[dict[str, Any]] = []
+
+    def wrap(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
+        """Return the handler to call for an attempt."""
+        if not self._is_enabled:
+            return handler
+        self._notes.append(context.notes)
+        checked = _checked_async if handler.run_in == "loop" else _checked_plain
+        return handler._replace(function=partial(checked, handler.function))
+
+    def raise_unseen(self, seen: Iterable[BaseException] = ()) -> None:
+        """Fail a test that has not looked at the job whose replay differs."""
+        known = {str(error) for error in seen if isinstance(error, ReplayDiffers)}
+        for notes in self._notes:
+            if _NOTE in notes and notes[_NOTE] not in known:
+                raise ReplayDiffers(notes[_NOTE])
+
+
+def _checked_plain(function: Handler, context: ExecutionContext) -> object:
+    check = _Check(context, None)
+    result = function(context)
+    if (again := check.prepare(result)) is not None:
+        copy_context().run(dry_replay_blocking, function, again, check)
+        check.judge()
+    return result
+
+
+async def _checked_async(function: Handler, context: ExecutionContext) -> object:
+    check, clock = _Check(context, asyncio.current_task()), asyncio.get_running_loop().time
+    began_s = clock()
+    result = await function(context)
+    if (again := check.prepare(result)) is not None:
+        handler = HandlerSpec(function, "loop")
+        check.task = task = asyncio.Task(dry_replay(handler, (), again, asyncio.to_thread, check))
+        try:
+            await asyncio.wait([task], timeout=clock() - began_s + _SPARE_S)
+            if not task.done():
+                line = await asyncio.to_thread(user_line, again, task)  # or it would be this task's
+                check.differences.append((line, "does not end"))
+        finally:
+            task.cancel()
+        check.judge()
+    return result
+
+
+class _Call(NamedTuple):
+    """A call as it was made. Its function may change the arguments later."""
+
+    line: str
+    hashes: tuple[int, int]
+    inputs: str
+
+
+class _ReplayContext(ExecutionContext):
+    """Collects Timeball's warnings about a replay, and ignores the task's own."""
+
+    def __init__(self, delivery: Delivery) -> None:
+        super().__init__(delivery)
+        self.replay_warnings: list[tuple[str, str]] = []
+
+    def warn(self, text: str) -> None:
+        if str(sys._getframe(1).f_globals.get("__name__")).startswith(_REPLAY_WARNINGS):
+            self.replay_warnings.append((user_line(self, None), text))
+
+
+class _Check(Replay):
+    """Records one call of a handler, and compares its replay with it."""
+
+    def __init__(self, context: ExecutionContext, task: asyncio.Task[Any] | None) -> None:
+        super().__init__()
+        self.task = task
+        self.differences: list[tuple[str, str]] = []
+        """The user's line, if it is known, and what the replay does there."""
+        self._context = context
+        self._made: dict[str, _Call] = {}
+        self._finished: list[str] = []
+        self._expected: object = None
+        payload, step = copy.deepcopy((context.payload, context.step))  # the task may change them
+        self._again = _ReplayContext(replace(context.delivery, payload=payload, step=step))
+        access = context.worker_access
+        assert access is not None
+        self._again.worker_access = access._replace(on_progress=lambda _: None)
+        if context.durable is not None:
+            self._watched(context.durable)
+        elif (create := access.durable) is not None:
+            context.worker_access = access._replace(durable=lambda x: self._watched(create(x)))
+
+    def _watched(self, run: object) -> DurableRun:
+        assert isinstance(run, DurableRun)
+        run.watch_calls(self._record)
+        return run
+
+    def _record(self, call: DurableCall) -> None:
+        self._made[call.name] = self._describe(call, self._context)
+
+    def _describe(self, call: DurableCall, context: ExecutionContext) -> _Call:
+        inputs = call.find_inputs() if call.call_hash else ()
+        hashes = call.call_hash, call.call_hash and call.exact_hash(inputs)
+        return _Call(user_line(context, self.task), hashes, reprlib.repr(inputs))
+
+    def prepare(self, result: object) -> ExecutionContext | None:
+        """Return the context of the replay; None if the task is not durable, or is cancelled."""
+        context, again = self._context, self._again
+        table = context.delivery.durable or Durable(0, [])
+        is_durable = self._made or any(not is_internal(each.name) for each in table.checkpoints)
+        if not is_durable or context.is_interrupted or context.cleaning_up:
+            return None
+        run = self._watched(context.start_durable())
+        run.check()
+        self._expected = _as_stored(result)
+        checkpoints = run.checkpoints_for_replay()
+        self._finished = [each.name for each in checkpoints if each.status != "pending"]
+        again.delivery = replace(again.delivery, durable=replace(table, checkpoints=checkpoints))
+        enqueues = context.enqueues()
+        if enqueues.has_transactional or enqueues.has_unlogged_thread or enqueues.is_incomplete:
+            self._fail("", f"would repeat enqueues: {'; '.join(context.warnings or ())}")
+        return again
+
+    def note_call(self, call: DurableCall) -> None:
+        super().note_call(call)
+        made, own = self._made.get(call.name), self._describe(call, self._again)
+        if made is None and not is_internal(call.name):
+            self._stop(own.line, f"calls {call.name!r}, which the task has not called")
+        if made is not None and made.hashes != own.hashes:
+            self._stop(own.line, f"calls {call.name!r} with {own.inputs} instead of {made.inputs}")
+
+    def note_change(self) -> None:
+        line = user_line(self._again, self.task)
+        self._stop(line, "makes an enqueue, a message or another change that the task has not made")
+
+    def _stop(self, line: str, what: str) -> NoReturn:
+        self.differences.append((line, what))
+        self._again.start_durable().fail(ReplayDiffers(what))
+
+    def judge(self) -> None:
+        """Raise the first difference."""
+        if self.differences:
+            self._fail(*self.differences[0])
+        if self.error is not None:
+            cause = original_error(self.error)
+            self._fail("", f"raises {type(cause).__name__}: {cause}", cause)
+        replayed = {call.name for call in self.calls}
+        for name in self._finished:
+            if name in self._made and name not in replayed:
+                self._fail(self._made[name].line, f"does not call {name!r}")
+        for line, text in self._again.replay_warnings:
+            self._fail(line, f"causes a warning: {text}")
+        if self.suspension is not None:
+            self._fail("", "suspends, where the task has returned")
+        result = _as_stored(self.result)
+        if hash_of("", [result]) != hash_of("", [self._expected]):  # which ignores times and floats
+            shown = f"{reprlib.repr(result)} instead of {reprlib.repr(self._expected)}"
+            self._fail("", f"returns {shown}")
+
+    def _fail(self, line: str, what: str, cause: BaseException | None = None) -> NoReturn:
+        names = [call.name for call in self.calls if call.name in self._made] or list(self._made)
+        if not line and names:
+            line = f"after {self._made[names[-1]].line}"
+        name = self._context.delivery.task or self._context.queue
+        self._context.notes[_NOTE] = text = (
+            f"{line}: the replay of {name!r} {what}. A replay skips the functions of checkpoints "
+            "and repeats all other code, so get whatever may change from a checkpoint's value"
+        ).removeprefix(": ")
+        NonRetryable.mark(error := ReplayDiffers(text))
+        raise error from cause
+
+
+def _as_stored(result: object) -> object:
+    return msgspec.msgpack.decode(encode_result(result))
