@@ -2,7 +2,7 @@
 
 It is the table of a replayed dead letter, with three differences. A clean-up is left out. The
 original keeps its children, so the new job only waits for them. And the first checkpoint,
-`$continued`, names the original.
+`$continued`, names the original. A child that has run out of time is replayed for the new job.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.errors import PermissionDenied
+from timeball.client.errors import PermissionDenied, Unavailable
 from timeball.client.messages import CLEANUP_CHECKPOINT, CONTINUED_CHECKPOINT
-from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.letter_records import find_related, read_archived
 from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.apply.durable import overdue
 from timeball.cluster.state.apply.durable.endings import ending_of, with_ending
 from timeball.cluster.state.apply.durable.waiters import waiting_instead
 from timeball.cluster.state.model.durable import ExecutionTable, checkpoint_bytes
+from timeball.cluster.state.model.expiry import OUT_OF_TIME
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -32,14 +34,21 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
     TableRecord,
 )
+from timeball.cluster.state.schema.feature_levels import RESUMED_OVERDUE
+from timeball.cluster.state.snapshot.dead_letter import Related
 from timeball.cluster.wire.ids import encode_execution_id
 
 _PENDING: Final = CheckpointStatus.PENDING
 _NAMES_SHOWN: Final = 5
 
 
-async def continued_table(call: ScopedCall, ended: Execution, from_checkpoint: str) -> TableRecord:
-    """Return the new job's table, and set the warnings of `call`. Raises PermissionDenied."""
+async def continued_table(
+    call: ScopedCall, ended: Execution, from_checkpoint: str, *, keeps_version: bool
+) -> tuple[TableRecord, list[Related]]:
+    """Return the new job's table and the descendants that resume. Set the warnings of `call`.
+
+    Raises PermissionDenied or Unavailable.
+    """
     old, call.warnings = ended.table or ExecutionTable(), ()
     record = old.stored()  # a dead letter may change while the archive is read
     record = replace(record, checkpoints=[waiting_instead(old, x) for x in record.checkpoints])
@@ -56,19 +65,40 @@ async def continued_table(call: ScopedCall, ended: Execution, from_checkpoint: s
         if one.name not in dropped and (one.name in retried or _was_waiting(one))
     ]
     _require_access(call, [*unfinished, *(table.checkpoints[name] for name in cut)])
-    dropped |= await _reopen(call, table, unfinished)
+    children = await _children(call, unfinished)
+    resumed = {
+        name: (child.job.id, child.nominal_ms)
+        for name, child in children.items()
+        if (keeps_version or not child.version)
+        and _resumes(call, ended, table.checkpoints[name], child)
+    }
+    dropped |= _reopen(call, table, unfinished, children, set(resumed))
     table.drop(dropped | {CONTINUED_CHECKPOINT})
     streams = None if table.streams is None else _kept_items(table.streams, dropped).stored()
     origin = _origin(call, ended, old, keeps_keys=not cut)
     has_room = len(table.checkpoints) < MAX_CHECKPOINTS
     fits = has_room and table.fits(call.services.state.level, checkpoint_bytes(origin))
-    return TableRecord(
+    continued = TableRecord(
         checkpoints=[*([origin] if fits else []), *table.checkpoints.values()],
         messages=table.messages,
         past_message_ids=record.past_message_ids,
         streams=streams,
         requests=record.requests,
     )
+    return continued, await find_related(call, list(resumed.values()))
+
+
+def _resumes(call: ScopedCall, parent: Execution, wait: Checkpoint, child: Execution) -> bool:
+    """The new job cannot lend its concurrency key to a child that it does not own."""
+    state, table = call.services.state, child.table
+    if state.level < RESUMED_OVERDUE or table is None or table.key_lender is not None:
+        return False
+    is_with_parent = parent.missed_deadline and (_was_waiting(wait) or overdue.was_stopped(wait))
+    if not (is_with_parent or child.reason in OUT_OF_TIME):
+        return False
+    if child.cancel_requested and child.state not in TERMINAL:
+        raise Unavailable(f"child {_id_of(child)} is still stopping: continue when it has ended")
+    return overdue.can_resume(state.level, state.log_time_ms, child)
 
 
 def _was_waiting(checkpoint: Checkpoint) -> bool:
@@ -97,10 +127,15 @@ def _require_access(call: ScopedCall, changed: list[Checkpoint]) -> None:
             )
 
 
-async def _reopen(call: ScopedCall, table: ExecutionTable, waits: list[Checkpoint]) -> set[str]:
+def _reopen(
+    call: ScopedCall,
+    table: ExecutionTable,
+    waits: list[Checkpoint],
+    children: dict[str, Execution],
+    resumed: set[str],
+) -> set[str]:
     """Keep the end of each sleep, and each child that can still give a result. Return the rest."""
     state, dropped = call.services.state, set()
-    children = await _children(call, waits)
     for one in waits:
         pending = replace(one, status=_PENDING, finished_ms=0, error=None)
         child = children.get(one.name)
@@ -108,7 +143,7 @@ async def _reopen(call: ScopedCall, table: ExecutionTable, waits: list[Checkpoin
             ending = ending_of(child, "child")
             done = with_ending(state.level, table, pending, ending, has_memory=True)
             table.put(replace(done, finished_ms=child.finished_ms))
-        elif one.kind is CheckpointKind.SLEEP or (child is not None and _goes_on(child)):
+        elif one.kind is CheckpointKind.SLEEP or one.name in resumed or (child and _goes_on(child)):
             table.put(pending)
         else:
             dropped.add(one.name)
@@ -147,10 +182,10 @@ def _warn_of_new_child(call: ScopedCall, name: str, child: Execution | None) -> 
             f"call {name!r} gets a new child, without the checkpoints of the dead letter"
             f" {_id_of(child)}: to keep those, replay that child before you continue its parent",
         )
-    elif child.missed_deadline and len(call.warnings) < _NAMES_SHOWN:
+    elif len(call.warnings) < _NAMES_SHOWN and child.missed_deadline:
         call.warnings += (
             f"call {name!r} gets a new child, without the checkpoints of {_id_of(child)}, which has"
-            " missed its deadline: only the replay of a dead parent resumes that child",
+            " missed its deadline and cannot resume for a new job",
         )
 
 

@@ -91,7 +91,7 @@ async def record_of(
 
 async def children_of(call: ScopedCall, table: ExecutionTable | None) -> list[Related]:
     """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
-    return await _related(call, _failed_children(call, table))
+    return await find_related(call, _failed_children(call, table))
 
 
 async def family_of(call: ScopedCall, workflow: Workflow) -> bytes:
@@ -177,7 +177,7 @@ async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
         # After a failed parent, a step gets new input and is a new job.
         and not any(map(subgraph.has_failed, subgraph.graph.steps[place].after))
     ]
-    return await _related(call, steps)
+    return await find_related(call, steps)
 
 
 def _resumes_overdue(call: ScopedCall) -> bool:
@@ -232,7 +232,7 @@ def _cancelled_children(call: ScopedCall, execution: Execution) -> list[tuple[in
     return _failed_children(call, overdue.uncancelled(execution.table))
 
 
-async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
+async def find_related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
     """Find the durable ones of these children or steps, and in turn their failed children."""
     state, size = call.services.state, 0
     related: list[Related] = []

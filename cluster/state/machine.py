@@ -330,6 +330,8 @@ class StateMachine(StateReader):
             deadlocks.check_reconfigured(store)
         if store.durable.abandoned:
             children.cancel_abandoned(store)
+        if store.durable.stopped:
+            children.resume_stopped(store)
         trim(store)
         return ApplyResult(
             None,
@@ -374,6 +376,10 @@ class StateMachine(StateReader):
     def awaited_by(self, execution: Execution) -> list[Execution]:
         """Return the unfinished executions whose end or reply an execution waits for."""
         return waits.awaited_executions(self._store, execution)
+
+    def is_stuck_behind(self, waiting: Execution, other: Execution) -> bool:
+        """Return whether `waiting` cannot go on before `other` does."""
+        return deadlocks.is_stuck_behind(self._store, waiting, other)
 
     def copied_replies(self, job_id: int, nominal_ms: int, message_id: str) -> list[SentRequest]:
         """Return the copies of an execution's reply that its askers have."""

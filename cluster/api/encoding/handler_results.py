@@ -143,9 +143,8 @@ def preferred_wait_s(prefer: str) -> int:
 def preferred_asker(request: Request) -> tuple[str, int]:
     """Return the execution id and the token of the task that sends a request; else token 0."""
     execution_id, _, token = _preferred(request.headers.get("prefer", ""), "asker").partition(".")
-    return execution_id, int(token) if token.isascii() and token.isdigit() and len(
-        token
-    ) < 19 else 0
+    is_valid = token.isascii() and token.isdigit() and len(token) < 19
+    return execution_id, int(token) if is_valid else 0
 
 
 def prefers_minimal(request: Request) -> bool:

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.apply.durable.tables import begin_turn, start_deadline
 from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.apply.jobs import create, shared_policy
@@ -117,6 +118,7 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
         status = _change_recurring(store, job, change, definition, options)
     if status is ChangeStatus.CHANGED:
         store.events.of_job(job, EventKind.JOB_UPDATED)
+        deadlocks.check_changed(store, [job])
     return Changed(status, job.id, job.version)
 
 

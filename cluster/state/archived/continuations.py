@@ -11,13 +11,14 @@ import msgspec
 from timeball.cluster.state.apply import budget, jobs
 from timeball.cluster.state.apply.durable import waiters
 from timeball.cluster.state.apply.durable_operations import children
-from timeball.cluster.state.archived.dead_letters import take_staged
+from timeball.cluster.state.archived.dead_letters import resume_children, take_staged
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import new_job_bytes
 from timeball.cluster.state.schema.durable import TableRecord
 from timeball.cluster.state.schema.operations import ContinueExecution
 from timeball.cluster.state.schema.results import ChangeStatus, Continued
+from timeball.cluster.state.snapshot.dead_letter import Family, decode_family
 from timeball.cluster.state.store import Store
 
 
@@ -26,13 +27,16 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
     new, encoded = operation.job, take_staged(store, operation.table)
     if not encoded:
         return Continued(ChangeStatus.OUTDATED)
+    family = Family(encoded, []) if operation.moved is None else decode_family(encoded)
     try:
-        table = ExecutionTable.from_record(msgspec.msgpack.decode(encoded, type=TableRecord))
+        table = ExecutionTable.from_record(msgspec.msgpack.decode(family.record, type=TableRecord))
     except msgspec.DecodeError:
         return Continued(ChangeStatus.INVALID)
     if not children.is_valid_child(store, new):
         return Continued(ChangeStatus.INVALID)
-    if any(waiters.awaited_by(store, table.checkpoints[name]) is None for name in table.awaited):
+    resumed = {one.job for one in family.related}
+    running = [table.checkpoints[name] for name, job in table.awaited.items() if job not in resumed]
+    if any(waiters.awaited_by(store, call) is None for call in running):
         return Continued(ChangeStatus.OUTDATED)
     requires = () if new.options is None else new.options.requires
     if (no_capacity := budget.capacity_refusal(store, new.queue, requires)) is not None:
@@ -42,6 +46,10 @@ def continue_execution(store: Store, operation: ContinueExecution) -> Continued:
         no_room := budget.refusal(store, new.queue, 1, new_job_bytes(new) + table.size)
     ) is not None:
         return Continued(no_room)
+    if operation.moved is not None:
+        refusal = resume_children(store, family.related, operation.moved)
+        if refusal is not None:
+            return Continued(refusal)
     execution = jobs.create_accepted(store, new)
     if execution.state is ExecutionState.SCHEDULED:
         table.rewind(store.log_time_ms)  # `repair-time` does not reach the archive

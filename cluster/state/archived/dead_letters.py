@@ -182,6 +182,17 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
     return result
 
 
+def resume_children(store: Store, related: list[Related], moved: int) -> ChangeStatus | None:
+    """Replay the children that a continuation will wait for, or return why none was replayed."""
+    if moved != letters_moved(store.counters) or _has_left_memory(store, related):
+        return ChangeStatus.OUTDATED
+    archived = _decode_related(store, related)
+    no_room = _refusal(store, list(archived.values()))
+    if no_room is None:
+        _recall_steps(store, related, archived)
+    return no_room
+
+
 def _recall_steps(store: Store, related: list[Related], letters: dict[int, DeadLetter]) -> None:
     """Put steps back for a retry, which may take several entries. Their children resume now."""
     recalled = _recall(store, related, letters) + _make_overdue_dead(store, related)
@@ -198,14 +209,18 @@ def _family_of(store: Store, carried: bytes) -> Family | None:
     if store.level < feature_levels.DURABLE_TASKS:
         return Family(encoded, [])
     family = decode_family(encoded)
-    in_memory = [one for one in family.related if not one.record and one.result is None]
-    if (carried and not encoded) or any(store.jobs.get(one.job) is None for one in in_memory):
+    if (carried and not encoded) or _has_left_memory(store, family.related):
         return None
     return family
 
 
+def _has_left_memory(store: Store, related: list[Related]) -> bool:
+    in_memory = [one for one in related if not one.record and one.result is None]
+    return any(store.jobs.get(one.job) is None for one in in_memory)
+
+
 def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLetter]:
-    """Return the dead children and steps that are not in memory, by job id."""
+    """Return the dead or overdue children and steps that are not in memory, by job id."""
     letters = {}
     for one in related:
         if one.record and store.jobs.get(one.job) is None:
@@ -214,10 +229,8 @@ def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLette
             )
             if letter is None or letter.definition is not None:
                 continue
-            if overdue.can_resume(store.level, store.log_time_ms, letter.execution):
-                overdue.undo_cancellation(letter.execution, store.log_time_ms)
-            if letter.execution.state is ExecutionState.DEAD:
-                overdue.renew_expiry(store, letter.execution)
+            is_dead = letter.execution.state is ExecutionState.DEAD
+            if is_dead or overdue.can_resume(store.level, store.log_time_ms, letter.execution):
                 letters[one.job] = letter
     return letters
 
@@ -239,7 +252,13 @@ def _recall(
     recalled = []
     for one in related:
         letter = letters.pop(one.job, None)
-        if letter is not None and _put_back(store, letter, "", with_workflow=True) is None:
+        if letter is None:
+            continue
+        if is_overdue := letter.execution.state is not ExecutionState.DEAD:
+            overdue.undo_cancellation(letter.execution, store.log_time_ms)
+        overdue.renew_expiry(store, letter.execution)
+        if _put_back(store, letter, "", with_workflow=True) is None:
+            store.counters.died += is_overdue  # as in `overdue.make_dead`
             letter.execution.finished_ms = store.log_time_ms  # dead letters are in this order
             recalled.append(letter.execution)
     return recalled

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import Activity
 from timeball.cluster.state.schema.requests import AwaitedReply, awaited_by
 
@@ -53,6 +54,8 @@ class DurableIndex:
         """The sum of `ExecutionTable.debt`, and the executions that have one, by queue."""
         self.shortages: list[Shortage] = []
         """Only within one entry."""
+        self.stopped: list[tuple[Execution, Execution, Scope]] = []
+        """Only within one entry: (parent, child, `replay_scope`) for each child to resume."""
         self.keys = KeyHolders()
         self.returning: dict[Execution, None] = {}
         """The leased executions whose activity is `RETURNING`."""

@@ -83,6 +83,10 @@ class KeyHolders:
         groups = [holders for (queue, _), holders in self._by_key.items() if queue in queues]
         return sorted(one for holders in groups for one in holders)
 
+    def holders_of(self, queue: str, key: str) -> list[_Identity]:
+        """Return the same for one key."""
+        return sorted(self._by_key.get((queue, key), ()))
+
     def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
         """Return the holders that count against an execution with this right."""
         holders = self._by_key.get((queue, key))

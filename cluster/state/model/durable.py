@@ -150,6 +150,8 @@ class ExecutionTable:
         """The last resort has allowed it one further child or unread message, or its result."""
         self.may_exceed_quotas = False
         """The last resort has allowed its follow-ups."""
+        self.replay_scope: Scope = ()
+        """Set if its parent was replayed while it was stopping: the queues of that replay."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -184,6 +186,7 @@ class ExecutionTable:
             tuple(self.requests.values()),
             self.is_let_through,
             self.may_exceed_quotas,
+            self.replay_scope,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -235,6 +238,7 @@ class ExecutionTable:
             table.put_request(request)
         table.is_let_through = record.is_let_through
         table.may_exceed_quotas = record.may_exceed_quotas
+        table.replay_scope = record.replay_scope
         return table
 
     def rewind(self, now_ms: int) -> None:

@@ -249,6 +249,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     requests: tuple[SentRequest, ...] = ()  # feature level 16
     is_let_through: bool = False  # feature level 16
     may_exceed_quotas: bool = False  # feature level 16
+    replay_scope: tuple[str, ...] = ()  # feature level 16
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -1083,6 +1083,7 @@ class ContinueExecution(AdminOperation, frozen=True, tag=85):
     """Create a job that begins with `table`, a `TableRecord` that may be staged.
 
     Result: `Continued`. `OUTDATED` means that the leader has to read the original again.
+    If `moved` is given, as in `ReplayArchived`, `table` is a `Family` whose children resume.
     """
 
     LEVEL = feature_levels.CONTINUATIONS
@@ -1090,6 +1091,11 @@ class ContinueExecution(AdminOperation, frozen=True, tag=85):
 
     job: NewJob
     table: bytes
+    moved: int | None = None
+
+    def required_level(self) -> int:
+        """Return a higher level if children resume."""
+        return self.LEVEL if self.moved is None else feature_levels.RESUMED_OVERDUE
 
 
 class DeclareLimit(AdminOperation, frozen=True, tag=90):

@@ -20,6 +20,7 @@ from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.continuations import continued_table
 from timeball.cluster.history.letter_records import exclusive_letters, staged
+from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -34,6 +35,7 @@ from timeball.cluster.state.schema.durable import Pin
 from timeball.cluster.state.schema.operations import ContinueExecution
 from timeball.cluster.state.schema.results import ChangeStatus, Continued
 from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.snapshot.dead_letter import Family
 from timeball.cluster.wire.ids import encode_execution_id, execution_state
 
 endpoints = Endpoints("durable tasks")
@@ -90,7 +92,8 @@ async def _propose(
     copy = copy_of(call, job, options, payload)
     new = JobParser(call).build(copy, "", app=options.app).job
     await services.time_slice.wait_for_time()
-    record = await continued_table(call, ended, first_dropped)
+    moved, keeps_version = letters_moved(services.state.counters), body.version is None
+    record, related = await continued_table(call, ended, first_dropped, keeps_version=keeps_version)
     table = msgspec.msgpack.encode(replace(record, pin=_pin_of(ended, body.version)))
     if _may_have_other_arguments(ended) and not all(
         is_internal(x.name) for x in record.checkpoints
@@ -100,7 +103,10 @@ async def _propose(
     # Staging a large table in vain would fill the log.
     if (no_room := services.state.refusal_of({job.queue: Usage(1, len(table))})) is not None:
         raise refusal_error(services.state, WorkflowResult(no_room), [job.queue])
-    result = await write.propose(ContinueExecution(new, await staged(call, table)))
+    carried = await staged(
+        call, msgspec.msgpack.encode(Family(table, related)) if related else table
+    )
+    result = await write.propose(ContinueExecution(new, carried, moved if related else None))
     if result.status not in (ChangeStatus.CHANGED, ChangeStatus.OUTDATED, ChangeStatus.INVALID):
         refusal = WorkflowResult(result.status, subject=result.subject)
         raise refusal_error(services.state, refusal, [job.queue])

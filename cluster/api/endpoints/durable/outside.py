@@ -22,6 +22,7 @@ from timeball.client.messages.internal_records import is_reserved_message
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
+from timeball.cluster.api.encoding.handler_results import preferred_asker
 from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.endpoints.jobs import render_created
@@ -124,6 +125,8 @@ async def deliver(
         raise Conflict(f"execution {execution_id} has closed its inbox, and is about to end")
     if status is WriteStatus.FINISHED:
         raise _ended(execution, "it receives no more messages")
+    if status is WriteStatus.MAILBOX_FULL:
+        _refuse_deadlock(call, execution)
     if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
         raise write_error(services.state, written, job.queue)
     if status is WriteStatus.STORED and services.state.level < feature_levels.AUDIT_LOG:
@@ -131,6 +134,17 @@ async def deliver(
             await record_action(call, execution_id, once=False)
     execution_id = _first_recipient(call, receipt_id) or execution_id
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
+
+
+def _refuse_deadlock(call: ApiCall, asked: Execution) -> None:
+    """A task waits for room in an inbox, unless the error lacks the reason `INBOX_FULL`."""
+    state = call.services.state
+    asker = state.execution(*call.identity(preferred_asker(call.request)[0]))
+    if asker is not None and state.is_stuck_behind(asked, asker):
+        raise Conflict(
+            f"deadlock: the inbox of execution {_id_of(asked)} is full, and it waits for the asking"
+            " task, directly or through other jobs; let it receive its messages first"
+        )
 
 
 async def _send_or_start(call: ApiCall, body: messages.NewMessage) -> messages.MessageSent:

@@ -8,6 +8,7 @@ which kinds of wait count.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
@@ -18,7 +19,8 @@ from timeball.cluster.state.apply.durable import endings, streams, tables
 from timeball.cluster.state.apply.waits import RULES, WaitKind
 from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.expiry import expires_ms
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import WAIT_RULES
@@ -55,6 +57,25 @@ def check_reconfigured(store: Store) -> None:
         for identity in store.durable.keys.holders_in(set(store.reconfigured)):
             if (holder := store.execution(*identity)) is not None:
                 fail_deadlocked_calls(store, holder)
+
+
+def check_changed(store: Store, jobs: Iterable[Job]) -> None:
+    """A move or an edit may put jobs behind executions that wait for them. Check those."""
+    if store.level < WAIT_RULES:
+        return
+    ahead: dict[Execution | None, None] = {}
+    for job in jobs:
+        ahead[first_in_line(job)] = None
+        for identity in store.durable.keys.holders_of(job.queue, job.options.concurrency_key):
+            ahead[store.execution(*identity)] = None
+    for other in ahead:
+        if other is not None:
+            fail_deadlocked_calls(store, other)
+
+
+def is_stuck_behind(store: Store, waiting: Execution, other: Execution) -> bool:
+    """Return whether a wait of `other` for `waiting` would close a cycle. This changes nothing."""
+    return _Search(store, other).is_stuck(waiting)
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
@@ -94,7 +115,7 @@ class _Search:
             if other is None or is_timed or not self._follows(kind):
                 return False
             self.has_seen_waiter |= kind in (WaitKind.JOB, WaitKind.REPLY)
-            if not self._is_stuck(other):
+            if not self.is_stuck(other):
                 return False
             is_waiting = True
         return is_waiting
@@ -104,7 +125,7 @@ class _Search:
 
     def _has_stuck_step(self, run: Execution) -> bool:
         steps = islice(waits.steps_of(self._store, run), max(_MAX_STEPS - self._steps, 0))
-        return not run.cancel_requested and any(map(self._is_stuck, steps))
+        return not run.cancel_requested and any(map(self.is_stuck, steps))
 
     def _has_stuck_key(self, execution: Execution) -> bool:
         store, job = self._store, execution.job
@@ -116,16 +137,16 @@ class _Search:
         self._steps += len(rivals)
         # Sorted, because a node that has loaded a snapshot has them in another order.
         return 0 < limit <= len(rivals) and all(
-            self._is_stuck(store.execution(*identity)) for identity in sorted(rivals)
+            self.is_stuck(store.execution(*identity)) for identity in sorted(rivals)
         )
 
-    def _is_stuck(self, execution: Execution | None) -> bool:
+    def is_stuck(self, execution: Execution | None) -> bool:
         if execution is None:
             return False
-        if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
-            return self._follows(WaitKind.STEPS) and self._has_stuck_step(execution)
         if execution in self._assumed:
             return True
+        if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
+            return self._follows(WaitKind.STEPS) and self._has_stuck_step(execution)
         self._steps += 1
         is_ending = expires_ms(execution) or (execution.table and execution.table.abandoned)
         if is_ending or self._steps > _MAX_STEPS or self._depth >= _MAX_DEPTH:

@@ -46,7 +46,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     table.abandoned = table.failure_reported = False
     if execution.cancel_requested or execution.state in STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
-    table.scope = ()
+    replay_scope = table.replay_scope
+    table.scope = table.replay_scope = ()
     give_key_back(store, execution)
     link = table.parent
     if link is None:
@@ -55,11 +56,21 @@ def execution_ended(store: Store, execution: Execution) -> None:
     if parent is None or parent.table is None:
         return
     store.will_change(parent)
+    if not awaits_child(parent, link.checkpoint, execution):
+        return
+    if replay_scope and execution.state is ExecutionState.CANCELLED:
+        store.durable.stopped.append((parent, execution, replay_scope))
+        return
+    if has_failed(execution) and parent.state is not ExecutionState.DEAD:
+        table.failure_reported = store.level >= feature_levels.HANDLED_FAILURES
+    settle_call(store, parent, link.checkpoint, execution)
+
+
+def awaits_child(parent: Execution, name: str, child: Execution) -> bool:
+    """Return whether an unfinished or dead execution has this pending call of a child."""
     has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
-    if not has_ended and parent.table.children.get(link.checkpoint) == execution.job.id:
-        if has_failed(execution) and parent.state is not ExecutionState.DEAD:
-            table.failure_reported = store.level >= feature_levels.HANDLED_FAILURES
-        settle_call(store, parent, link.checkpoint, execution)
+    table = None if has_ended else parent.table
+    return table is not None and table.children.get(name) == child.job.id
 
 
 def settle_call(store: Store, parent: Execution, name: str, child: Execution) -> Checkpoint:

@@ -37,21 +37,32 @@ def can_resume(level: int, now_ms: int, execution: Execution) -> bool:
     if level < feature_levels.RESUMED_OVERDUE or execution.state not in STOPPED:
         return False
     table = execution.table or ExecutionTable()
-    if 0 < execution.job.options.expires_ms <= now_ms and not table.has_suspended:
+    if has_expired(now_ms, execution) or has_undone(table):
         return False
     if execution.state is ExecutionState.SKIPPED and not table.checkpoints:
         return False
-    has_undone = any(not name.startswith(durable.OWN_PREFIX) for name in _cleanup_of(table))
-    return execution.token > 0 and execution.job.recurrence is None and not has_undone
+    return execution.token > 0 and execution.job.recurrence is None
+
+
+def has_expired(now_ms: int, execution: Execution) -> bool:
+    """Return whether an absolute expiry forbids the replay of an execution."""
+    has_suspended = execution.table is not None and execution.table.has_suspended
+    return 0 < execution.job.options.expires_ms <= now_ms and not has_suspended
+
+
+def has_undone(table: ExecutionTable) -> bool:
+    """Return whether a clean-up has stored a step, which may have undone earlier ones."""
+    return any(not name.startswith(durable.OWN_PREFIX) for name in _cleanup_of(table))
 
 
 def make_dead(store: Store, execution: Execution) -> None:
-    """Move an execution that `can_resume` from the finished ones to the dead letters."""
+    """Move a stopped execution from the finished ones to the dead letters."""
     store.will_change(execution)
     counts = store.queues[execution.job.queue]
     counts.cancelled -= execution.state is ExecutionState.CANCELLED
     counts.skipped -= execution.state is ExecutionState.SKIPPED
     counts.dead += 1
+    store.counters.died += 1  # less replays and purges, this is the number of dead letters
     store.refund(execution)
     store.finished_bytes -= kept_bytes(execution)
     store.no_longer_finished.append(execution)

@@ -19,7 +19,7 @@ from timeball.cluster.state.apply.durable.endings import abandon, child_of, sett
 from timeball.cluster.state.apply.durable.tables import settle, table_of
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution, ExecutionState
-from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.transitions import STOPPED, TERMINAL
 from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import (
@@ -30,6 +30,7 @@ from timeball.cluster.state.schema.durable import (
     CheckpointStatus,
     Parent,
 )
+from timeball.cluster.state.schema.feature_levels import RESUMED_OVERDUE
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
@@ -124,13 +125,8 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
             table.recent_failures.append(name)
             continue
         child = None if failed.child is None else child_of(store, failed.child[0])
-        if (
-            child
-            and overdue.was_stopped(failed)
-            and overdue.can_resume(store.level, store.log_time_ms, child)
-        ):
-            overdue.make_dead(store, child)
-        child = _usable_child(child, failed)
+        if child is None or not _takes_up_stopped(store, child, failed):
+            child = _usable_child(child, failed)
         if child is not None and child.state is ExecutionState.DEAD:
             store.will_change(child)
             overdue.renew_expiry(store, child)
@@ -145,6 +141,18 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
     if dropped:
         table.drop(dropped)
     return replayed
+
+
+def _takes_up_stopped(store: Store, child: Execution, failed: Checkpoint) -> bool:
+    """Prepare a child that was told to stop for lack of time. Return whether its call keeps it."""
+    if store.level < RESUMED_OVERDUE or child.table is None or not overdue.was_stopped(failed):
+        return False
+    if overdue.can_resume(store.level, store.log_time_ms, child):
+        overdue.make_dead(store, child)
+    elif child.state not in TERMINAL and (child.cancel_requested or child.table.abandoned):
+        store.will_change(child)
+        child.table.replay_scope = store.scope or ("*",)  # see `children.resume_stopped`
+    return child.state not in STOPPED  # it may have succeeded before it could be stopped
 
 
 def _usable_child(child: Execution | None, failed: Checkpoint) -> Execution | None:

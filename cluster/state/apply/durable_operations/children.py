@@ -1,4 +1,4 @@
-"""Creates the child of a call, and cancels the children that their parents have abandoned."""
+"""Creates the child of a call, cancels abandoned children, and resumes stopped ones."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
-from timeball.cluster.state.apply.durable import overdraft, pins, tables
-from timeball.cluster.state.apply.durable.endings import child_of, settle_call
+from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.durable import overdraft, overdue, pins, tables
+from timeball.cluster.state.apply.durable.endings import awaits_child, child_of, settle_call
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema import feature_levels
@@ -100,3 +101,27 @@ def cancel_abandoned(store: Store) -> None:
         store.scope, child.table.scope = child.table.scope, ()
         jobs.cancel_job(store, child.job.id, child.table.skips_cleanup)
         store.scope = ()
+
+
+def resume_stopped(store: Store) -> None:
+    """Replay the children that were still stopping when their parents were replayed.
+
+    One whose clean-up has stored a step starts from the top, with new keys.
+    """
+    stopped, store.durable.stopped = store.durable.stopped, []
+    for parent, child, scope in stopped:
+        table = tables.table_of(store, child)
+        assert table.parent is not None
+        name = table.parent.checkpoint
+        is_purged = store.execution(parent.job.id, parent.nominal_ms) is not parent
+        is_cancelled = child.state is ExecutionState.CANCELLED  # or this entry has replayed it
+        if is_purged or not (is_cancelled and awaits_child(parent, name, child)):
+            continue
+        if not (parent.cancel_requested or overdue.has_expired(store.log_time_ms, child)):
+            first = next(iter(table.checkpoints)) if overdue.has_undone(table) else ""
+            overdue.make_dead(store, child)
+            store.scope = scope
+            replay_dead(store, child, first)
+            store.scope = ()
+        if child.state is not ExecutionState.SCHEDULED:
+            settle_call(store, parent, name, child)

@@ -10,6 +10,7 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.durable import deadlocks
 from timeball.cluster.state.archived.dead_letters import letters_moved
 from timeball.cluster.state.features.bulk import effects, obstacles
 from timeball.cluster.state.hooks import Feature, Section
@@ -70,6 +71,9 @@ def step(store: Store, operation: StepBulk) -> ChangeStatus:
         for job_id, nominal_ms, token, record, queue in operation.letters
     )
     store.scope = ()
+    if action.request.kind == bulk.MOVE:
+        moved = (store.jobs.get(job_id) for job_id, _ in operation.executions)
+        deadlocks.check_changed(store, filter(None, moved))
     asked_to_stop = outcomes.pop(_ASKED_TO_STOP, 0)
     action = replace(
         action,

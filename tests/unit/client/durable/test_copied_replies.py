@@ -51,3 +51,22 @@ async def test_ask_of_a_task_waits_while_the_inbox_is_full(monkeypatch):
             async with Worker(client, tasks=[account]):
                 assert sorted([await job.result() for job in jobs]) == [0, 1, 2]
         assert caught.value.reason == "inbox_full"
+
+
+@task(retry=Retry(max_attempts=1))
+async def calls_its_asker() -> None:
+    run = current_execution()
+    await run.call("child", asker.step(run.execution_id, 1))
+
+
+async def test_ask_fails_if_the_job_with_the_full_inbox_waits_for_the_asker(monkeypatch):
+    monkeypatch.setattr(durable, "MAX_UNREAD_MESSAGES", 1)
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        job = await calls_its_asker.submit(client)
+        await client.send_message(job.id, "unread")
+        async with Worker(client, tasks=[asker, calls_its_asker]):
+            await cluster.advance(seconds=30)
+        view = await client.execution(job.id)
+    assert view.state == "dead"
+    assert "deadlock" in str(view.attempts[-1])

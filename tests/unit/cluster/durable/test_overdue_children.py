@@ -137,3 +137,95 @@ def test_begun_job_resumes_after_its_expiry_unless_that_is_absolute(
     driver.retry()
     assert run.state is (ended if is_absolute else ExecutionState.SCHEDULED)
     assert driver.can_claim(run) is not is_absolute
+
+
+def overdue_family(driver, **options):
+    """Return a dead parent, its overdue child, and a grandchild that was asked to stop."""
+    parent = driver.submit()
+    child = driver.call(parent, "child", options=Options(deadline_ms=5_000))
+    grandchild = driver.call(child, "grandchild", options=Options(**options))
+    driver.write(grandchild, "paid")
+    miss_deadline(driver, child)
+    driver.fail(parent)
+    assert grandchild.cancel_requested
+    return parent, child, grandchild
+
+
+@pytest.mark.parametrize("ends_first", [False, True])
+def test_grandchild_that_succeeds_before_it_can_be_stopped_does_not_run_again(driver, ends_first):
+    parent, child, grandchild = overdue_family(driver)
+    actions = [lambda: driver.replay(parent), lambda: driver.complete(grandchild, b"\x01")]
+    for action in reversed(actions) if ends_first else actions:
+        action()
+    assert child.table.checkpoints["grandchild"].value == b"\x01"
+
+
+@pytest.mark.parametrize("cleanup", [(), ("$cleanup",), ("$cleanup", "refund")])
+def test_grandchild_that_is_stopping_at_the_replay_resumes_when_it_has_stopped(driver, cleanup):
+    parent, child, grandchild = overdue_family(driver, cleanup_timeout_ms=9_000 * len(cleanup))
+    driver.replay(parent)
+    driver.reload()
+    child, grandchild = (driver.machine.execution(*identity(x)) for x in (child, grandchild))
+    driver.suspend(grandchild)
+    for name in cleanup:
+        driver.write(grandchild, name)
+    if cleanup:
+        driver.suspend(grandchild, cleaned_up=True)
+    assert child.table.children == {"grandchild": grandchild.job.id}
+    kept = list(grandchild.table.checkpoints), grandchild.table.generation
+    assert kept == (([], 1) if "refund" in cleanup else (["paid"], 0))
+    driver.check()
+    driver.complete(grandchild, b"\x01")
+    assert child.table.checkpoints["grandchild"].value == b"\x01"
+
+
+@pytest.mark.parametrize("is_leased", [False, True])
+def test_stopping_grandchild_stays_cancelled_if_the_replay_is_cancelled(driver, is_leased):
+    parent, child, grandchild = overdue_family(driver)
+    driver.replay(parent)
+    if is_leased:
+        driver.lease(child)
+    driver.apply(op.CancelJobs([parent.job.id]))
+    driver.suspend(grandchild)
+    assert grandchild.state is ExecutionState.CANCELLED
+    assert not (is_leased and child.table.children)
+
+
+@pytest.mark.parametrize("keep", [1, 10])
+@virtual
+async def test_resumed_child_hides_no_archived_dead_letter(history_nodes, keep):
+    nodes = history_nodes(keep=keep)
+    client = await nodes.ready()
+    parent = await Run.start(client, retry=Retry(1))
+    await parent.wait_for("child", "call", job=NewJob(queue="ships", deadline_ms=2_000))
+    await (await pay(client, "ships")).wait_for("never", "receive")
+    await (await Run.claim(client)).fail()
+    await nodes.run(2, queue="other")
+    await client.replay([parent.id])
+    count = nodes.nodes["a"].group.state.settings.keep_dead + 1
+    for _ in range(count):
+        await (await Run.start(client, "letters", retry=Retry(1))).fail()
+    assert len([one async for one in client.dead()]) == count
+
+
+@pytest.mark.parametrize("keep", [1, 10])
+@pytest.mark.parametrize("late", ["parent", "child"])
+@virtual
+async def test_continued_parent_resumes_what_a_deadline_has_stopped(history_nodes, keep, late):
+    nodes = history_nodes(keep=keep)
+    client, deadlines = await nodes.ready(), {late: 2_000}
+    parent = await Run.start(client, retry=Retry(1), deadline_ms=deadlines.get("parent"))
+    job = NewJob(queue="ships", deadline_ms=deadlines.get("child"))
+    await parent.wait_for("child", "call", job=job)
+    child = await pay(client, "ships")
+    await child.wait_for("never", "receive")
+    await asyncio.sleep(3)
+    if late == "child":
+        await (await Run.claim(client)).fail()
+    await nodes.run(2, queue="other")
+    assert not (await client.continue_execution(parent.id)).warnings
+    StateMachine().load(nodes.nodes["a"].group.state.dump())
+    resumed = await Run.claim(client, "ships", wait_ms=500)
+    assert (resumed.id, resumed.stored["paid"].value) == (child.id, "ships")
+    await resumed.complete("shipped")
+    assert (await Run.claim(client)).stored["child"].value == "shipped"

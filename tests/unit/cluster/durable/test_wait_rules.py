@@ -9,6 +9,7 @@ from support.workflows.state_driver import JOB, steps
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.definitions import (
     Debounce,
     Every,
@@ -277,3 +278,33 @@ def test_cycle_that_a_lowered_limit_closes_is_noticed(driver):
     assert status(holder) is CheckpointStatus.PENDING
     driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
     assert status(holder) is CheckpointStatus.FAILED
+
+
+@pytest.mark.parametrize("change", ["move", "expiry"])
+def test_cycle_that_a_change_of_the_awaited_job_closes_is_noticed(driver, change):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    options = Options(concurrency_key="k", hold_key=True)
+    holder = driver.submit(options=options)
+    if change == "move":
+        other = driver.submit(queue="other", options=options)
+        action = driver.apply(op.StartBulk(BulkRequest("move", "{}", to_queue="q")))
+        operation = op.StepBulk(action, 0, None, executions=[identity(other)])
+    else:
+        other = driver.submit(options=replace(options, expires_after_ms=HOUR_MS))
+        operation = op.UpdateJob(other.job.id, 0, op.Change(expires_after_ms=0))
+    wait_for(driver, holder, other)
+    driver.suspend(holder, "wait")
+    assert status(holder) is CheckpointStatus.PENDING
+    driver.apply(operation)
+    assert (other.job.version, status(holder)) == (2, CheckpointStatus.FAILED)
+
+
+def test_cycle_that_a_new_overlap_rule_closes_is_noticed(driver):
+    first, second = backfilled(driver)
+    job, strict = first.job, first.job.timetable
+    driver.apply(op.UpdateJob(job.id, 0, op.Change(timetable=replace(strict, overlap="allow"))))
+    wait_for(driver, first, second)
+    driver.suspend(first, "wait")
+    assert status(first) is CheckpointStatus.PENDING
+    driver.apply(op.UpdateJob(job.id, 0, op.Change(timetable=strict)))
+    assert status(first) is CheckpointStatus.FAILED

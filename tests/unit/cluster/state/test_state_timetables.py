@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
@@ -840,3 +841,9 @@ def test_rejected_backfill_returns_the_reason(log):
     assert backfill(log, job, [1, 2]).status is ChangeStatus.FULL
     log.cancel((job, 0))
     assert backfill(log, job, [1]).status is ChangeStatus.ENDED
+
+
+def test_trigger_with_the_request_id_of_a_remembered_empty_create_is_rejected(log):
+    job, _ = recurring(log)
+    log.machine._store.requests.add(RememberedRequest("empty", log.now_ms, [], False, 0))
+    assert trigger(log, job, "empty").status is TriggerStatus.KEY_REUSED
