@@ -124,7 +124,7 @@ from timeball.cluster.state.schema.settings import (
 from timeball.cluster.state.schema.worker_profiles import WorkerProfile
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
-from timeball.cluster.state.snapshot.dead_letter import encode_letter
+from timeball.cluster.state.snapshot.dead_letter import Family, Related, encode_letter
 from timeball.cluster.state.snapshot.job_loader import JobLoader
 from timeball.wheel import TimeBuckets
 
@@ -450,6 +450,22 @@ class Recorder:
             operations.Replay([holds[0]]),
         )
         assert run.latest.finished_ms > run.finished_ms == 0
+
+        # It misses it again while its own child runs, and resumes for a continuation.
+        append(Claim("w0", "", 600_000, [holds[1][:2]]))
+        hold = (*holds[1][:2], run.token)
+        call = durable.CheckpointWrite(*hold, "d", durable.CheckpointKind.CALL, child=child)
+        append(operations.WriteCheckpoints([call]), operations.Release([hold]))
+        stopping = self.machine.execution(*run.table.checkpoints["d"].child)
+        append(Claim("w0", "", 600_000, [(stopping.job.id, stopping.nominal_ms)]))
+        self.now_ms += 120_000
+        append(operations.CancelOverdue([hold[:2]]))
+        encode, moved = msgspec.msgpack.encode, letters_moved(self.machine.counters)
+        family = Family(encode(durable.TableRecord()), [Related(*hold[:2])])
+        append(operations.ContinueExecution(child, encode(family), moved))
+        assert stopping.table.replay_scope
+        append(operations.Release([(stopping.job.id, stopping.nominal_ms, stopping.token)]))
+        assert not stopping.cancel_requested
 
     def record_deploys(self, count: int) -> None:
         """Append entries in which pinned jobs are claimed by versions, declined and moved."""
