@@ -187,7 +187,8 @@ async def test_schedule_that_a_rollback_removes_comes_back_with_its_pause(api, r
     else:
         await apply(api, release("3", 3, extra=True))
     [view] = await extra()
-    assert (view.state, view.job.timetable.paused.reason) == ("paused", "it deletes orders")
+    assert view.state == "paused"
+    assert view.job.timetable.paused.reason == "it deletes orders"
     await api.resume_job(view.job_id)
     for version in ("shop@1", "shop@2"):
         await api.resume_version(version)
