@@ -294,7 +294,7 @@ class MixedChecker:
                 yield self.state.queues[queue].size, self.state.configured[queue].settings.max_bytes
 
     def cluster_is_full(self) -> bool:
-        """A stalled queue advances only while half of the budget is free, and its share is usable."""
+        """A stalled queue is sure to advance only while half of the cluster's room is free."""
         limits, memory = self.around.limits, self.state.memory
         if len(self._unfinished) >= limits.max_pending * limits.queue_share_pct // 200:
             return True

@@ -68,6 +68,8 @@ class TaskWorkload:
         if plan.huge_values:
             self._large_bytes = HUGE_BYTES
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
+        self._settings_bytes = 80_000 + 30_000 * plan.mixed
+        """More than the limits, rules and declarations of all clients, which stay to the end."""
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
         self._related = RelatedRuns(self, plan.seed)
@@ -270,7 +272,7 @@ class TaskWorkload:
     async def _check_recovery(self) -> None:
         """The room of the ended tasks is free again, unless other clients can fill the limits."""
         limits, loop, state = self.around.limits, self.around.loop, self.checker.state
-        is_small = state.memory.new_work_limit < 80_000
+        is_small = state.memory.new_work_limit < self._settings_bytes
         if is_small or min(limits.max_pending, limits.queue_share_pct) < 30:
             return
         ends_s = loop.time() + STALL_S

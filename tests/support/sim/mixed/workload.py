@@ -2,7 +2,7 @@
 
 Once the faults stop, the client causes all that a job may rightly wait for: it resumes what is
 paused, sends the awaited messages, and ends the delays of a day. It lifts no quota and no limit.
-Every job must then end. Only if the whole cluster is full does it cancel jobs, as the manual advises.
+Every job must then end. The client cancels stalled jobs only if the whole cluster is full.
 """
 
 from __future__ import annotations
