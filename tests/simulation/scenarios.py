@@ -236,7 +236,7 @@ LIMITED_STEPS = Scenario(
     named_limits=True,
 )
 REQUESTS = mixed(10, "serve restart", "send_or_start", pause_s=0.3)
-REPLACED_JOBS = mixed(4, "work", "replacement", pause_s=0.3)
+REPLACED_JOBS = mixed(8, "work", "replacement", pause_s=0.5)
 LATE_CHILDREN = mixed(4, "sleep", "workflow", deadline_ms=1)
 IDLE_PARENTS = mixed(1, "call", "many", max_bytes=20_000, idle_share=1)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)

@@ -13,7 +13,7 @@ from timeball.cluster.api.endpoints.durable import continuations, outside
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.dispatch.deadlines import DeadlineTimer
 from timeball.cluster.state.apply import jobs
-from timeball.cluster.state.apply.durable import replies, tables, waiters
+from timeball.cluster.state.apply.durable import successors, tables, waiters
 from timeball.cluster.state.apply.durable_operations import checkpoints, children, suspension
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.model.records import Execution
@@ -175,7 +175,7 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "call-creates-two-children": _call_creates_two_children,
     "inbox-always-closes": _inbox_always_closes,
     "send-or-start-forgets-ended-jobs": _send_or_start_forgets_ended_jobs,
-    "successor-begins-at-once": lambda: [(replies, "start_after", lambda *_: None)],
+    "successor-begins-at-once": lambda: [(successors, "start_after", lambda *_: None)],
     "restart-drops-the-replies": lambda: [(suspension, "kept_replies", lambda _: [])],
     "full-budget-deadlocks": _full_budget_deadlocks,
     "continuation-lacks-a-checkpoint": _continuation_lacks_a_checkpoint,
