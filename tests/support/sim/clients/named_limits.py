@@ -126,6 +126,8 @@ class Customer(Client):
         elif await self._pause(True):
             self.process.start(self._work())
             blocked = [await self._submit(_OWN, "paused") for _ in range(3)]
+            if blocked[0] is not None:
+                await self._limited.insist("POST", f"/v1/jobs/{blocked[0]}/cancel", Any)
             while not around.honest:
                 await self._submit(_OWN, self.rng.choice(KEYS))
                 await self._try_another_limit()
