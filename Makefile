@@ -52,7 +52,7 @@ FIRST ?= 0
 .PHONY: demo wheel core core-0 core-1 check precheck lint types layers docs format \
 	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
 	test-background test-stalls test-fast test-lowest test-oldest fuzz simulate chaos timetables mutants \
-	cost setup chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
+	cost setup promtool chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -66,13 +66,13 @@ core: core-1
 
 # For every change. It compiles nothing. tests/support/phases.py says which test is in which phase.
 test:
-	$(MAKE) $(TOGETHER) $(TOOLS) $(NODE_TOOLS) chromium
+	$(MAKE) $(TOGETHER) $(TOOLS) $(NODE_TOOLS) chromium promtool
 	$(MAKE) $(IN_TURN) test-js test-virtual test-smoke
 
 test-js: $(NODE_TOOLS)
 	node --test tests/ui/*.test.js
 
-test-virtual: $(TOOLS) $(EVERYDAY_CORE)
+test-virtual: promtool $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) --phase virtual
 
 test-smoke: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
@@ -123,6 +123,10 @@ system-packages:
 
 # External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
 # After the system's packages, because one apt-get may clean up the downloads of another.
+# Installed first, so that the download does not count against a test's time limit.
+promtool:
+	$(PYTHON) tests/support/programs.py promtool
+
 programs: | $(BIN)/python system-packages
 	$(BIN)/python tests/support/programs.py
 
