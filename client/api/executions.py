@@ -124,15 +124,19 @@ class ExecutionCalls(StoreCalls):
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
     @facts.reads(of_handle=True)
-    async def wait_reason(self, execution_id: str) -> messages.WaitReason | None:
+    async def wait_reason(
+        self, execution_id: str, *, timeout_ms: Duration | None = None
+    ) -> messages.WaitReason | None:
         """Return what holds up an execution, or a job that it waits for. Raises `NotFound`.
 
         It is None if that runs, has ended or waits for a time or a message, and without a leader.
         """
-        found = await self._following(
-            execution_id, lambda path: self._get(f"{path}/wait-reason", messages.ExecutionWait)
-        )
-        return found.wait_reason
+
+        def read(path: str) -> Awaitable[messages.ExecutionWait]:
+            call = read_call(f"{path}/wait-reason", messages.ExecutionWait, {})
+            return self._call(call, timeout_ms)
+
+        return (await self._following(execution_id, read)).wait_reason
 
     async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
         """Read an execution's path, or that of the execution that the id stands for."""

@@ -7,6 +7,9 @@ from collections.abc import Awaitable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import WaitReason
 
+REASON_TIMEOUT_MS = 1_000
+"""For each request that asks for the cause, because the caller's time is already up."""
+
 
 async def known_reason(request: Awaitable[WaitReason | None]) -> WaitReason | None:
     """Await a call of `wait_reason`. Its failure, as on an older server, must hide no timeout."""

@@ -10,7 +10,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import log_warnings, paginate, segment
+from timeball.client.api.base import log_warnings, paginate, read_call, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.definitions.headers import has_context
 from timeball.client.definitions.times import Duration
@@ -74,6 +74,7 @@ class WorkflowCalls(ExecutionCalls):
         failed_first: bool = False,
         consistency: Consistency = "applied",
         min_index: int = 0,
+        timeout_ms: Duration | None = None,
     ) -> messages.WorkflowView:
         """Return a workflow with its steps and their results, parents first. Raises `NotFound`.
 
@@ -85,6 +86,7 @@ class WorkflowCalls(ExecutionCalls):
             state: Only steps in this state.
             max_steps: At most this many steps; `cursor` is set if there are more. Default: all.
             failed_first: Put the dead steps before the others, so that `max_steps` includes them.
+            timeout_ms: The time limit of each request. Default: the client's.
         """
         if failed_first and step is None and state is None:
             get = functools.partial(
@@ -93,6 +95,7 @@ class WorkflowCalls(ExecutionCalls):
                 max_steps=max_steps,
                 consistency=consistency,
                 min_index=min_index,
+                timeout_ms=timeout_ms,
             )
             view = await get()
             dead = {name: one for name, one in view.steps.items() if one.state == "dead"}
@@ -106,7 +109,8 @@ class WorkflowCalls(ExecutionCalls):
             limit = MAX_BATCH if max_steps is None else min(MAX_BATCH, max_steps - len(steps))
             query = {"step": step, "state": state, "limit": limit, "cursor": cursor}
             fresh = self._freshness(consistency, min_index)
-            return self._get(_path(workflow_id), messages.WorkflowView, **query, **fresh)
+            call = read_call(_path(workflow_id), messages.WorkflowView, query | fresh)
+            return self._call(call, timeout_ms)
 
         async for view in paginate(read):
             steps |= view.steps

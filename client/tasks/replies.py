@@ -8,7 +8,7 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from timeball.client.api.sync_client import SyncClient, run_sync
-from timeball.client.api.wait_reasons import known_reason, with_reason
+from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import duration_ms
 from timeball.client.messages import TYPES_KEY, MessageSent, RequestView, WaitReason
 from timeball.client.outbox.destination import wait_limit
@@ -117,7 +117,7 @@ async def _ask(handle: Any, reply_type: Any, wait: timedelta | None, **message: 
             context.warn(_KEEPS_SLOT)
     request = await call("wait_for_reply", message_id=sent.message_id, wait_ms=wait_ms)
     if wait_ms and request.status == "pending":
-        reason = await known_reason(call("wait_reason"))
+        reason = await known_reason(call("wait_reason", timeout_ms=REASON_TIMEOUT_MS))
         raise ReplyTimeout(request.execution_id, request.message_id, reason=reason)
     return reply_of(request, kind)
 

@@ -24,7 +24,7 @@ from timeball.client.api import facts
 from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
-from timeball.client.api.wait_reasons import known_reason, with_reason
+from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import NotFound, from_problem
@@ -121,7 +121,8 @@ def wait_for_result(
         if names is not None and execution.task not in names:
             raise NotFound(f"task {task!r} has no job {execution_id!r}")
         if execution.state not in ENDED:
-            reason = await known_reason(invoke(client, "wait_reason", execution.execution_id))
+            ask = partial(invoke, client, "wait_reason", timeout_ms=REASON_TIMEOUT_MS)
+            reason = await known_reason(ask(execution.execution_id)) if wait_ms else None
             raise TimeoutError(with_reason(_describe_unfinished(task, execution), reason))
         if execution.state != "succeeded":
             raise TaskFailed(task, execution)

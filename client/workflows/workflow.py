@@ -12,7 +12,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
-from timeball.client.api.wait_reasons import known_reason, with_reason
+from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.hooks.enqueue import needs_preparing, send_prepared
@@ -385,9 +385,12 @@ class Workflow(Generic[T_co]):
 
 async def _wait_reason(client: Client | SyncClient, workflow_id: str) -> WaitReason | None:
     """Return what holds up a step. It asks about one unfinished step of each of five tasks."""
-    steps = (await invoke(client, "workflow", workflow_id)).steps.values()
-    by_task = {x.task: x.execution_id for x in steps if x.execution_id and not x.finished_at}
-    found = [await invoke(client, "wait_reason", one) for one in list(by_task.values())[:5]]
+    ask = partial(invoke, client, timeout_ms=REASON_TIMEOUT_MS)
+    steps = []
+    for state in "scheduled", "running":
+        steps += (await ask("workflow", workflow_id, state=state, max_steps=100)).steps.values()
+    by_task = {x.task: x.execution_id for x in steps if x.execution_id}
+    found = [await ask("wait_reason", one) for one in list(by_task.values())[:5]]
     return max(filter(None, found), key=lambda one: one.stuck, default=None)
 
 
