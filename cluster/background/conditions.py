@@ -10,7 +10,7 @@ from timeball.client.messages import NotificationExample
 from timeball.cluster.background.notifications import has_sensitive
 from timeball.cluster.health.diagnosis import Delay
 from timeball.cluster.health.schedule_health import UNHEALTHY
-from timeball.cluster.health.wait_causes import STUCK_CAUSES
+from timeball.cluster.health.wait_causes import NOTICEABLE_MS, STUCK_CAUSES
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning
@@ -45,6 +45,9 @@ class ConditionObserver:
         self._services = services
         self._started_ms = started_ms
         self._unhealthy_since: dict[int, int] = {}
+        self._faulty_since: dict[str, int] = {}
+        """By queue, the last check before it had a fault that `_is_immediate`."""
+        self._queues_checked_ms = 0
         self.checks = 0
         """The work of the latest `observe`."""
 
@@ -111,15 +114,22 @@ class ConditionObserver:
                 )  # fmt: skip
 
     async def _queues(self, rules: Sequence[NotificationRule]) -> dict[str, Found]:
+        """Jobs may be older than their fault, as when the only worker of a backlog restarts."""
+        now_ms, checked_ms = self._services.now_ms(), self._queues_checked_ms
+        faulty_since, self._faulty_since, self._queues_checked_ms = self._faulty_since, {}, 0
         if not rules or (diagnosis := self._services.diagnosis()) is None:
             return {}
+        self._queues_checked_ms = now_ms
         found: dict[str, Found] = {rule.definition.name: {} for rule in rules}
         own = self._waiting_notifications()
         for name in [*self._services.state.queue_names, *diagnosis.queues_without_jobs()]:
             before = diagnosis.examined
             delays = diagnosis.of_queue(name, own.get(name))
+            since_ms = faulty_since.get(name, checked_ms)
+            if any(map(_is_immediate, delays)):
+                self._faulty_since[name] = since_ms
             for rule in rules if delays else ():
-                if text := _why_stuck(rule, name, delays):
+                if text := _why_stuck(rule, name, delays, now_ms - since_ms + NOTICEABLE_MS):
                     example = NotificationExample(name=name, queue=name, message=text)
                     found[rule.definition.name][name] = example
             await self._count(1 + 5 * (diagnosis.examined - before) + len(delays) * len(rules))
@@ -179,15 +189,21 @@ class ConditionObserver:
             yield name, 0, f"node {problem.node}: {problem.text}"
 
 
-def _why_stuck(rule: NotificationRule, queue: str, delays: list[Delay]) -> str:
+def _is_immediate(delay: Delay) -> bool:
+    """Whether it is a fault that shows as soon as it begins."""
+    return delay.cause in STUCK_CAUSES and delay.cause.stuck_after_ms == NOTICEABLE_MS
+
+
+def _why_stuck(rule: NotificationRule, queue: str, delays: list[Delay], faulty_ms: int) -> str:
     """Describe the most serious delay that a rule reports; "" if there is none."""
     definition = rule.definition
     if not (matches(definition.condition.queues, (queue,)) and definition.sees((queue,))):
         return ""
     for delay in delays:
         is_fault = delay.cause in STUCK_CAUSES and not delay.cause.is_intended
+        lasted_ms = min(delay.waited_ms, faulty_ms) if _is_immediate(delay) else delay.waited_ms
         # A new leader times some faults from the start of its term, which must not clear them.
-        is_long = delay.waited_ms >= definition.condition.for_ms or _is_reported(rule, queue)
+        is_long = lasted_ms >= definition.condition.for_ms or _is_reported(rule, queue)
         if is_long and (is_fault or delay.is_stuck):
             return f"{delay.describe(lambda _: not definition.scope)}. {extent_and_remedy(delay)}"
     return ""

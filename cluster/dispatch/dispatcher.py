@@ -324,15 +324,6 @@ class Dispatcher:
                 add_count(counts, needs[1], count + sum([lane.size - 1 for lane in offers]))
         return dict(sorted(counts.items()))
 
-    def lacks_worker(self, queue: str, task: str) -> bool:
-        """Return whether this leader knows that no current worker takes a task of a queue."""
-        scheduler = self._scheduler
-        if scheduler is None:
-            return False
-        return not scheduler.rosters.able(
-            queue, scheduler.ready.unpinned_needs(queue, ((), task), "")
-        )
-
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""
         return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)

@@ -7,21 +7,23 @@ worker or wait in one lane, so the work does not grow with a backlog.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
 
-from timeball.client.messages import Severity, clip, outage_warning
+from timeball.client.messages import Severity, clip, outage_warning, owner_of
 from timeball.cluster.dispatch.claims.lanes import Lane, Needs
-from timeball.cluster.dispatch.claims.roster import Profile
+from timeball.cluster.dispatch.claims.roster import Mismatch, Profile
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.worker_registry import Presence
 from timeball.cluster.health.wait_causes import NOTICEABLE_MS, Cause
+from timeball.cluster.state.apply.timetables import FAILURE
 from timeball.cluster.state.indexes import named_limits
+from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.indexes.named_limits import Obstacle
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.named_limits import Uses
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSED, QueueSettings
@@ -29,7 +31,10 @@ from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, PAUSE
 STALLED_MS = 60_000
 """Workers that have started a job within this time are only busy."""
 MAX_EXAMINED = 1_000
-"""Of a queue's groups with equal needs, and of its lanes at each limit, longest wait first."""
+"""Of each list of a queue: its groups with equal needs, its lanes, its keys and its paused jobs."""
+_MAX_FOLLOWED = 200
+"""The executions that are examined to explain the wait of one."""
+_MAX_HOLDERS = 10
 _SUBJECTS_SHOWN = 3
 _MAX_SUBJECT = 400
 _RANKS = {cause: place for place, cause in enumerate(Cause)}
@@ -43,6 +48,9 @@ _MISMATCHES = {
     "draining": (Cause.WORKERS_DRAINING, "{task} (those of {detail} are draining)"),
 }
 """The cause and the subject for each `Mismatch.reason`."""
+ABSENT_WORKER_CAUSES = {Cause.NO_WORKER, *(cause for cause, _ in _MISMATCHES.values())}
+"""A new leader finds these wrongly until it has heard from every worker."""
+_SCALED_TO_ZERO = (Cause.NO_WORKER, Cause.UNKNOWN_TASK, Cause.MISSING_VERSION)
 _LIMIT_CAUSES = {
     named_limits.UNDECLARED: Cause.LIMIT_UNDECLARED,
     named_limits.COST_TOO_HIGH: Cause.LIMIT_TOO_LOW,
@@ -57,6 +65,7 @@ class Delay(NamedTuple):
 
     cause: Cause
     waited_ms: int
+    """For a pause, the time since that began."""
     subject: str = ""
     jobs: int = 1
     limit: str = ""
@@ -120,7 +129,7 @@ class Diagnosis:
         """Return a queue's delays, the most serious first. `ignored` counts due jobs by task."""
         if self._dispatcher.scheduler is not self._scheduler:  # the term ended between two slices
             return []
-        found = [*self._not_due.get(queue, ()), *self._of_due(queue, Counter(ignored))]
+        found = [*self._of_not_due(queue), *self._of_due(queue, Counter(ignored))]
         found += self._of_full(queue)
         for store, error, failed_ms in self._failing_stores.get(queue, ())[:1]:
             found.append(Delay(Cause.STORE_FAILING, failed_ms, f"{store} ({error})", 0))
@@ -132,9 +141,10 @@ class Diagnosis:
         if execution.state in TERMINAL:
             return None
         table, found = execution.table, list(self._of_pause_or_tickets(execution))
-        for store, _, failed_ms in self._failing_stores.get(execution.job.queue, ()):
-            if table is not None and outage_warning(store) in table.warnings:
-                found.append(Delay(Cause.STORE_FAILING, failed_ms, store))
+        if table is not None and table.warnings:
+            for store, _, failed_ms in self._failing_stores.get(execution.job.queue, ()):
+                if outage_warning(store) in table.warnings:
+                    found.append(Delay(Cause.STORE_FAILING, failed_ms, store))
         full = self._scheduler.ready.without_room.gates.get(execution.job.queue)
         if full is not None and (execution in full.blocked or execution in full.needs):
             found += self._of_full(execution.job.queue)
@@ -143,43 +153,87 @@ class Diagnosis:
             found.append(delay)
         return min(found, key=lambda one: one.rank, default=None)
 
+    def trace(
+        self, execution: Execution, may_see: Callable[[Job], bool] = lambda _: True
+    ) -> tuple[Execution, Delay] | None:
+        """Return the most serious delay among an execution and those that it waits for."""
+        reached, delays = [execution], dict[Execution, Delay]()
+        for one in reached:  # which grows
+            others = []
+            if (delay := self.of_execution(one)) is None:
+                others = self._state.awaited_by(one)
+            else:
+                delays[one] = delay
+                if delay.cause is Cause.QUEUE_LIMIT:
+                    others = self._ahead(*_key_of(one))
+            others = others[: _MAX_FOLLOWED - len(reached)]
+            reached += [x for x in others if x not in reached and may_see(x.job)]
+        return min(delays.items(), key=lambda one: one[1].rank, default=None)
+
+    def of_next_run(self, job: Job, *, expects_scaler: bool) -> Delay | None:
+        """Return the missing worker for a run of a schedule that has none waiting.
+
+        With `expects_scaler`, the workers that have scaled to zero count too.
+        """
+        queue, options, rosters = job.queue, job.options, self._scheduler.rosters
+        own = options.requires, options.task
+        needs = self._scheduler.ready.unpinned_needs(queue, own, options.app)
+        if options.workflow is not None or (mismatch := rosters.mismatch(queue, needs)) is None:
+            return None
+        if expects_scaler and (roster := rosters.of(queue)).able(needs, roster.active):
+            return None
+        return self._of_mismatch(queue, mismatch, NOTICEABLE_MS)
+
     # Due executions.
 
     def _of_due(self, queue: str, ignored: Counter[str]) -> Iterator[Delay]:
         ready, now_ms = self._scheduler.ready, self._now_ms
         if (depth := ready.depth(queue) - ignored.total()) <= 0:
             return
-        if self._settings(queue).state == PAUSED:
-            yield Delay(Cause.QUEUE_PAUSED, now_ms - (ready.oldest_due_ms(queue) or 0), "", depth)
+        if paused := _of_queue_pause(self._state, queue, ready.oldest_due_ms(queue) or 0, now_ms):
+            yield paused._replace(jobs=depth)
             return
         sets, lanes = ready.sets_of(queue), ready.lanes.get(queue)
-        for waiting in () if lanes is None else lanes.waiting.values():
-            yield from filter(None, map(self._of_lane, islice(waiting, MAX_EXAMINED)))
+        by_limit = [] if lanes is None else list(filter(None, lanes.waiting.values()))
+        for waiting in by_limit:
+            yield from filter(None, map(self._of_lane, islice(waiting, _share(by_limit))))
         if sets is None:
             return
-        for needs, count in sets.by_needs()[:MAX_EXAMINED]:
+        groups = sets.by_needs()[:MAX_EXAMINED]
+        for needs, count in groups:
             offers = {} if lanes is None else lanes.offers.get(needs, {})
             jobs = count - len(offers) - ignored[needs[1]]
-            for lane in islice(offers, MAX_EXAMINED):
+            for lane in islice(offers, _share(groups)):
                 if delay := self._of_lane(lane):
                     yield delay
                 else:
                     jobs += lane.size
             due_ms = sets.oldest_due_of(*needs) or 0
-            if jobs > 0 and (delay := self._of_ready(queue, needs, due_ms)):
+            if jobs <= 0 or not (delay := self._of_ready(queue, needs, due_ms)):
+                continue
+            if delay.cause in _SCALED_TO_ZERO:  # only a claim moves jobs into the lane of their key
+                keys = ready.keyed.get(queue, {}).get(needs, {})
+                for (key, right), of_key in islice(keys.items(), _share(groups)):
+                    if at_key := self._at_key(queue, key, right, due_ms):
+                        jobs -= of_key
+                        yield at_key._replace(jobs=of_key)
+            if jobs > 0:
                 yield delay._replace(jobs=jobs)
 
     def _of_due_execution(self, execution: Execution) -> Delay | None:
         queue, ready, due_ms = execution.job.queue, self._scheduler.ready, execution.due_ms
         if not execution.suspended and self._state.awaited_by(execution):
             return None  # its turn has not come
-        if self._settings(queue).state == PAUSED:
-            return Delay(Cause.QUEUE_PAUSED, self._now_ms - due_ms)
+        if paused := _of_queue_pause(self._state, queue, due_ms, self._now_ms):
+            return paused
         if (entry := self._scheduler.limits.gates.entries.get(execution)) is not None:
             delay = self._at_gates(execution, entry.lane)
             if delay is not None or not entry.lane.is_offered:
                 return delay
-        return self._of_ready(queue, ready.needs(execution), due_ms, noticeable_ms=0)
+        delay = self._of_ready(queue, ready.needs(execution), due_ms, noticeable_ms=0)
+        if delay is not None and delay.cause in _SCALED_TO_ZERO:
+            return self._at_key(*_key_of(execution), due_ms) or delay
+        return delay
 
     def _of_full(self, queue: str) -> Iterator[Delay]:
         """A queue can be stalled without due jobs, if writes are refused again and again."""
@@ -197,14 +251,42 @@ class Diagnosis:
 
     def _at_gates(self, execution: Execution, lane: Lane) -> Delay | None:
         """A lane stays offered until a claim comes, even if its limit has been paused since."""
-        waited_ms = self._now_ms - execution.due_ms
         obstacles = self._state.limit_obstacles(execution, self._now_ms)
         if obstacles or (lane.gate is not None and lane.gate.is_named):
-            return _of_limits(obstacles, waited_ms)
+            return _of_limits(self._state, obstacles, execution.due_ms, self._now_ms)
         if lane.gate is not None and lane.gate is lane.key_gate:
-            places = self._settings(execution.job.queue).max_concurrency_per_key
-            return Delay(Cause.QUEUE_LIMIT, waited_ms, f"limit of {places} running per key")
+            return self._at_key(*_key_of(execution), execution.due_ms, is_taken=True)
         return None  # it is offered, or its batch is still gathering
+
+    def _at_key(
+        self, queue: str, key: str, right: KeyRight, due_ms: int, *, is_taken: bool = False
+    ) -> Delay | None:
+        """Judge a concurrency key. The jobs behind an intended wait share it."""
+        limiter, state = self._scheduler.limits.limiter(queue), self._state
+        places = self._settings(queue).max_concurrency_per_key
+        if limiter is None or not (key and places):
+            return None
+        self.examined += 1
+        ahead = []
+        for one in self._ahead(queue, key, right):
+            obstacles = state.limit_obstacles(one, self._now_ms)
+            since_ms = min(one.due_ms, self._now_ms)
+            at_limits = _of_limits(state, obstacles, since_ms, self._now_ms)
+            ahead.append(next(self._of_pause_or_tickets(one), at_limits))
+            is_taken |= places == 1 and bool(obstacles)
+        if len(ahead) >= places and all(one.cause.is_intended for one in ahead):
+            return ahead[0]
+        if is_taken or not limiter.key_capacity(key, right):
+            subject = f"limit of {places} running per key"
+            return Delay(Cause.QUEUE_LIMIT, self._now_ms - due_ms, subject)
+        return None
+
+    def _ahead(self, queue: str, key: str, right: KeyRight) -> list[Execution]:
+        """Return the waiting executions that hold a concurrency key, or have to get it first."""
+        found = self._state.durable.keys.rivals(queue, key, right)
+        if not found and right is None and self._settings(queue).max_concurrency_per_key == 1:
+            found = self._scheduler.limits.order.first(queue, key)
+        return [x for one in found[:_MAX_HOLDERS] if (x := self._state.execution(*one))]
 
     def _of_ready(
         self, queue: str, needs: Needs, due_ms: int, noticeable_ms: int = NOTICEABLE_MS
@@ -223,9 +305,14 @@ class Diagnosis:
         # A scaler starts no workers for jobs that a limit stops.
         if at_limit is not None and mismatch.reason in ("no_worker", "version"):
             return at_limit
+        delay = self._of_mismatch(queue, mismatch, waited_ms)
+        # A worker with a long lease may not be listed.
+        return self._of_workers(queue, [], waited_ms) if delay.cause is Cause.NO_WORKER else delay
+
+    def _of_mismatch(self, queue: str, mismatch: Mismatch, waited_ms: int) -> Delay:
         reason, task, detail = mismatch
-        if reason == "no_worker" and not task:  # one with a long lease may not be listed
-            return self._of_workers(queue, [], waited_ms)
+        if reason == "no_worker" and not task:
+            return Delay(Cause.NO_WORKER, waited_ms)
         if reason == "arguments":
             detail = self._scheduler.declines.message_of(queue, task)
         cause, subject = _MISMATCHES[reason]
@@ -235,7 +322,9 @@ class Diagnosis:
         reasons = self._scheduler.limits.reasons(queue)
         if "max_concurrency" in reasons:
             limit = f"limit of {self._settings(queue).max_concurrency} running"
-            if stalled_ms := self._stalled_ms(queue, [], waited_ms):
+            limiter = self._scheduler.limits.limiter(queue)
+            is_starting = limiter is not None and limiter.bound > 0
+            if not is_starting and (stalled_ms := self._stalled_ms(queue, [], waited_ms)):
                 return Delay(Cause.WORKERS_STALLED, stalled_ms, f"At its {limit}")
             return Delay(Cause.QUEUE_LIMIT, waited_ms, limit)
         return (
@@ -279,14 +368,23 @@ class Diagnosis:
 
     # Executions that are in no ready queue.
 
+    def _of_not_due(self, queue: str) -> Iterator[Delay]:
+        paused = islice(self._state.durable.paused.get(queue, {}), MAX_EXAMINED)
+        for execution in dict.fromkeys([*paused, *self._acquiring.get(queue, [])[:MAX_EXAMINED]]):
+            yield from self._of_pause_or_tickets(execution)
+        # A program pauses the schedules of its users for as long as they like.
+        schedules = islice(self._state.paused_schedules(queue), 10 * MAX_EXAMINED)
+        listed = (job for job in schedules if not owner_of(job.options.tags).startswith("task:"))
+        for job in islice(listed, MAX_EXAMINED):
+            recurrence = job.recurrence
+            if recurrence is not None and recurrence.pause_reason != FAILURE:
+                yield Delay(Cause.SCHEDULE_PAUSED, self._now_ms - recurrence.paused_ms, str(job.id))
+
     @cached_property
-    def _not_due(self) -> dict[str, list[Delay]]:
-        found: dict[str, list[Delay]] = {}
-        for listed in (self._state.durable.paused, self._scheduler.limits.gates.tickets):
-            for execution in islice(listed, 10 * MAX_EXAMINED):
-                found.setdefault(execution.job.queue, []).extend(
-                    self._of_pause_or_tickets(execution)
-                )
+    def _acquiring(self) -> dict[str, list[Execution]]:
+        found: dict[str, list[Execution]] = {}
+        for execution in self._scheduler.limits.gates.tickets:
+            found.setdefault(execution.job.queue, []).append(execution)
         return found
 
     def _of_pause_or_tickets(self, execution: Execution) -> Iterator[Delay]:
@@ -295,14 +393,8 @@ class Diagnosis:
         if table is not None and table.pause is not None:
             yield Delay(Cause.JOB_PAUSED, now_ms - table.pause.since_ms, str(execution.job.id))
         for ticket in self._scheduler.limits.gates.tickets.get(execution, {}).values():
-            yield _of_limits(self._obstacles(ticket.uses), now_ms - ticket.order[1])
-
-    def _obstacles(self, uses: Uses) -> Iterator[Obstacle]:
-        for use in uses:
-            if obstacle := self._state.limits.obstacle(use, self._now_ms):
-                yield obstacle
-            elif self._state.limits.lacks_memory(use):
-                yield Obstacle(use.limit, use.key, named_limits.TOO_MANY_KEYS)
+            obstacles = _obstacles(self._state, ticket.uses, now_ms)
+            yield _of_limits(self._state, obstacles, ticket.order[1], now_ms)
 
     @cached_property
     def _failing_stores(self) -> dict[str, list[tuple[str, str, int]]]:
@@ -324,15 +416,51 @@ def bound_of(state: StateMachine, queue: str) -> str:
     return "its share of the memory budget"
 
 
-def _of_limits(obstacles: Iterable[Obstacle], waited_ms: int) -> Delay:
+def of_settings(state: StateMachine, job: Job, due_ms: int, now_ms: int) -> Delay | None:
+    """Return the setting that stops every run of a job. Any node can find it."""
+    if paused := _of_queue_pause(state, job.queue, due_ms, now_ms):
+        return paused
+    delay = _of_limits(state, _obstacles(state, job.options.limits, now_ms), due_ms, now_ms)
+    return None if delay.is_backlog or delay.cause is Cause.KEY_AT_RATE else delay
+
+
+def _of_queue_pause(state: StateMachine, queue: str, due_ms: int, now_ms: int) -> Delay | None:
+    configured = state.configured.get(queue)
+    if configured is None or configured.settings.state != PAUSED:
+        return None
+    return Delay(Cause.QUEUE_PAUSED, now_ms - (configured.paused_ms or due_ms))
+
+
+def _obstacles(state: StateMachine, uses: Uses, now_ms: int) -> Iterator[Obstacle]:
+    for use in uses:
+        if obstacle := state.limits.obstacle(use, now_ms):
+            yield obstacle
+        elif state.limits.lacks_memory(use):
+            yield Obstacle(use.limit, use.key, named_limits.TOO_MANY_KEYS)
+
+
+def _of_limits(
+    state: StateMachine, obstacles: Iterable[Obstacle], due_ms: int, now_ms: int
+) -> Delay:
     """A job that a pause stops is no backlog, even if another of its limits is busy."""
-    found = [Delay(Cause.NAMED_LIMIT, waited_ms)]
+    found = [Delay(Cause.NAMED_LIMIT, now_ms - due_ms)]
     for limit, key, reason, _ in obstacles:
         is_key_rate = key and reason == named_limits.RATE_LIMIT
         if cause := Cause.KEY_AT_RATE if is_key_rate else _LIMIT_CAUSES.get(reason):
-            subject = "" if cause in (Cause.LIMIT_UNDECLARED, Cause.LIMIT_FULL) else key
-            found.append(Delay(cause, waited_ms, subject, 1, limit))
-    return min(found, key=lambda one: _RANKS[one.cause])
+            pauses = state.limits.paused_ms.get(limit, {}) if cause is Cause.LIMIT_PAUSED else {}
+            since_ms = min((pauses[x] for x in (None, key) if x in pauses), default=due_ms)
+            is_whole = None in pauses or cause in (Cause.LIMIT_UNDECLARED, Cause.LIMIT_FULL)
+            found.append(Delay(cause, now_ms - since_ms, "" if is_whole else key, 1, limit))
+    return min(found, key=lambda one: (_RANKS[one.cause], -one.waited_ms))
+
+
+def _key_of(execution: Execution) -> tuple[str, str, KeyRight]:
+    return execution.job.queue, execution.job.options.concurrency_key, key_right(execution)
+
+
+def _share(lists: Collection[object]) -> int:
+    """Return how many entries of each list are examined."""
+    return max(MAX_EXAMINED // len(lists), 1)
 
 
 def _merge(delays: Iterable[Delay]) -> list[Delay]:

@@ -1,7 +1,8 @@
 """Judges a recurring job: healthy, late, failing, blocked or paused, and why.
 
-The list of schedules, the metrics and notifications all use this judgement. Only the leader knows
-the workers, so another node calls a waiting run late, and cannot say why.
+The list of schedules, the metrics and notifications all use this judgement. The cause of a wait
+and its severity come from `diagnosis`. Only the leader knows the workers, so another node calls a
+waiting run late, and cannot say why.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from typing import NamedTuple
 
 from timeball.client.messages import HealthStatus, clip, first_line
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.health.diagnosis import Diagnosis
+from timeball.cluster.health.diagnosis import Delay, Diagnosis, of_settings
+from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.maintenance.log_time import format_duration
 from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
@@ -31,15 +33,17 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.state.schema.settings import PAUSED
 
 UNHEALTHY: tuple[HealthStatus, ...] = ("late", "failing", "blocked")
+_WORST_FIRST = ("blocked", "failing", "late", "paused")
 
 LATE_MS = 30_000
 """A shorter wait is ordinary queueing, or a worker that restarts."""
 _EXAMINED = 100
 """How many of a job's executions are read, so that a long backlog costs no more."""
 _EXAMINED_STEPS = 1_000
+_DIAGNOSED = 5
+_STATUSES: dict[str, HealthStatus] = {"critical": "blocked", "warning": "late", "info": "paused"}
 _MAX_MESSAGE = 200
 _LOST_RUNS = {
     "expired": "Its last run expired before a worker started it",
@@ -80,22 +84,15 @@ class ScheduleJudge:
             if recurrence.pause_reason == "failure":
                 return "failing", f"It was paused by a failure. {failure}".strip(". ")
             return "paused", recurrence.pause_reason
-        overdue = next(self._overdue(recurrence), None)
         lost = _lost_run(job, recurrence)
-        unproven = not succeeded_ms and self._now_ms - job.created_ms >= LATE_MS
-        if overdue is not None:
-            obstacle = self._obstacle(overdue.job)
-        else:
-            obstacle = self._obstacle(job) if lost or unproven else ""
-        if (first := first_in_line(job)) is not None and first.is_paused:
-            obstacle = "A run is paused, and holds up later ones"
-        if obstacle:
-            return "blocked", obstacle
+        found = [self._of_overdue(run) for run in islice(self._overdue(recurrence), _DIAGNOSED)]
+        if not found and (lost or (not succeeded_ms and self._now_ms - job.created_ms >= LATE_MS)):
+            found += self._of_next_run(job, has_lost_run=bool(lost))
+        found = found or list(self._of_first_in_line(job, recurrence))
         if failure:
-            return "failing", failure
-        if overdue is not None:
-            waited = format_duration(self._now_ms - overdue.due_ms)
-            return "late", f"A run has waited for {waited}{self._why_waiting(overdue)}"
+            found.append(("failing", failure))
+        if found:
+            return min(found, key=lambda one: _WORST_FIRST.index(one[0]))
         late = (
             lost or self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
         )
@@ -116,27 +113,40 @@ class ScheduleJudge:
                 if is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS:
                     yield each
 
-    def _obstacle(self, job: Job) -> str:
-        """Return what keeps every run of a job from starting, or ""."""
-        configured = self._state.configured.get(job.queue)
-        if configured is not None and configured.settings.state == PAUSED:
-            return f"Queue {job.queue} is paused"
-        if self._dispatcher is None or job.options.workflow is not None:
-            return ""
-        task = job.options.task
-        if not self._dispatcher.lacks_worker(job.queue, task):
-            return ""
-        if task:
-            return f"No worker has the task {task} in queue {job.queue}"
-        return f"No worker takes the jobs of queue {job.queue}"
-
-    def _why_waiting(self, run: Execution) -> str:
-        """It names no limit, because the reader's API key may not have that."""
+    def _diagnosis(self) -> Diagnosis | None:
         if self._dispatcher is None or self._dispatcher.scheduler is None:
-            return ""
-        diagnosis = Diagnosis(self._state, self._dispatcher, self._now_ms, finds_stalls=False)
-        delay = diagnosis.of_execution(run)
-        return "" if delay is None else f" in queue {run.job.queue}. {delay.describe()}"
+            return None
+        return Diagnosis(self._state, self._dispatcher, self._now_ms, finds_stalls=False)
+
+    def _of_overdue(self, run: Execution) -> tuple[HealthStatus, str]:
+        if diagnosis := self._diagnosis():
+            delay = diagnosis.of_execution(run)
+        else:
+            delay = of_settings(self._state, run.job, run.due_ms, self._now_ms)
+        if delay is not None and not delay.is_backlog:
+            return _of_delay(delay, run.job.queue)
+        why = "" if delay is None else f" in queue {run.job.queue}. {delay.describe()}"
+        return "late", f"A run has waited for {format_duration(self._now_ms - run.due_ms)}{why}"
+
+    def _of_next_run(self, job: Job, *, has_lost_run: bool) -> Iterator[tuple[HealthStatus, str]]:
+        """Judge a run as if it were overdue."""
+        delay = of_settings(self._state, job, self._now_ms - LATE_MS, self._now_ms)
+        if delay is None and (diagnosis := self._diagnosis()):
+            delay = diagnosis.of_next_run(job, expects_scaler=not has_lost_run)
+        if delay is not None:
+            yield _of_delay(delay, job.queue)
+
+    def _of_first_in_line(
+        self, job: Job, recurrence: Recurrence
+    ) -> Iterator[tuple[HealthStatus, str]]:
+        """Find an intended wait of the run that holds up the others, or of a job that it awaits."""
+        first = first_in_line(job)
+        if first is None or not (first.is_paused or self._held_up(job, recurrence)):
+            return
+        diagnosis = self._diagnosis()
+        if diagnosis and (found := diagnosis.trace(first)) and found[1].cause.is_intended:
+            what = "is paused" if first.is_paused else "waits for a job that is held back"
+            yield _STATUSES[found[1].severity], f"A run {what}, and holds up later ones"
 
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
@@ -160,6 +170,13 @@ class ScheduleJudge:
         if is_replaced and self._now_ms - (succeeded_ms or job.created_ms) >= LATE_MS:
             return "Its last run was cancelled: a run must end before the next one is due"
         return ""
+
+
+def _of_delay(delay: Delay, queue: str) -> tuple[HealthStatus, str]:
+    """The text names no limit, because the reader's API key may not have that."""
+    if delay.cause is Cause.QUEUE_PAUSED:
+        return _STATUSES[delay.severity], f"Queue {queue} is paused"
+    return _STATUSES[delay.severity], f"{delay.describe()} in queue {queue}"
 
 
 def _began_ms(run: Execution) -> int:

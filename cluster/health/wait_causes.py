@@ -127,6 +127,11 @@ class Cause(enum.Enum):
         "Use `timeball execution resume`, or cancel the jobs",
         *_INTENDED,
     )
+    SCHEDULE_PAUSED = (
+        "The schedule of {jobs} is paused ({subject})",
+        "Use `timeball job resume`, or cancel a schedule that is no longer needed",
+        *_INTENDED,
+    )
 
     # Backlogs.
     QUEUE_FULL = (

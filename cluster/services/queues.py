@@ -8,7 +8,7 @@ from typing import cast
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import QueueDetails
-from timeball.cluster.health.diagnosis import Diagnosis
+from timeball.cluster.health.diagnosis import MAX_EXAMINED, Diagnosis
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.services.wait_reasons import reason_view
@@ -30,10 +30,14 @@ def settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
     return configured.settings, configured.version
 
 
-def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
+async def queue_views(call: ScopedCall, names: list[str]) -> list[QueueDetails]:
     """Render queues with their current settings."""
-    diagnosis = call.services.diagnosis()
-    return [queue_view(call, name, *settings_of(call.services, name), diagnosis) for name in names]
+    diagnosis, views = call.services.diagnosis(), []
+    for name in names:
+        if diagnosis is not None and diagnosis.examined > MAX_EXAMINED:
+            await call.services.time_slice.wait_for_time()
+        views.append(queue_view(call, name, *settings_of(call.services, name), diagnosis))
+    return views
 
 
 def queue_view(

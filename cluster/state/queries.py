@@ -208,7 +208,11 @@ class StateReader:
     @property
     def paused_timetables(self) -> int:
         """How many timetables are paused."""
-        return self._store.paused
+        return sum(map(len, self._store.paused.values()))
+
+    def paused_schedules(self, queue: str) -> Iterator[Job]:
+        """Iterate over the paused recurring jobs of a queue."""
+        return iter(self._store.paused.get(queue, {}))
 
     @property
     def parked_timetables(self) -> int:

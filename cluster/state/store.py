@@ -173,8 +173,10 @@ class Store:
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.recurring = RecurringJobs()
-        self.paused = self.parked = 0
-        """The numbers of paused and of parked timetables. One timetable can be both."""
+        self.paused: dict[str, dict[Job, None]] = {}
+        """The paused recurring jobs, by queue. No value is empty."""
+        self.parked = 0
+        """The number of parked timetables. They may be paused too."""
         self.queues: dict[str, QueueCounts] = {}
         self.queue_names = SortedNames()
         self.configured_names = SortedNames()
@@ -252,7 +254,12 @@ class Store:
     def _count_stopped(self, job: Job, one: int) -> None:
         recurrence = job.recurrence
         if recurrence is not None and not recurrence.ended:
-            self.paused += one if recurrence.paused_ms else 0
+            if recurrence.paused_ms and one > 0:
+                self.paused.setdefault(job.queue, {})[job] = None
+            elif recurrence.paused_ms:
+                del self.paused[job.queue][job]
+                if not self.paused[job.queue]:
+                    del self.paused[job.queue]
             self.parked += one if recurrence.parked else 0
 
     def end_timetable(self, job: Job) -> None:

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from support.alert_rules import promtool_test
 from timeball.client import (
     App,
+    Every,
     NewJob,
     Notification,
     NotificationCondition,
@@ -264,4 +265,11 @@ async def queue_paused(site):
 async def job_paused(site):
     job = await site.submit()
     await job.pause()
+    return job
+
+
+@scenario
+async def schedule_paused(site):
+    job = await site.client.put_job("sync", queue=QUEUE, schedule=Every(DAY))
+    await site.client.pause_job(job.job_id)
     return job

@@ -24,7 +24,7 @@ from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
 from timeball.cluster.api.endpoints.schedules import list_schedules
-from timeball.cluster.health.diagnosis import Delay
+from timeball.cluster.health.diagnosis import ABSENT_WORKER_CAUSES, Delay
 from timeball.cluster.health.wait_causes import Cause
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.services.named_limits import overridden_settings
@@ -124,6 +124,8 @@ async def _check_queues(call: ApiCall) -> list[Finding]:
         delays = [] if diagnosis is None else diagnosis.of_queue(name)
         # A fault that has no count of jobs is not ordinary queueing, however short it is.
         delays = [x for x in delays if x.waited_ms >= LONG_WAIT_MS or (x.is_stuck and not x.jobs)]
+        if delays and not _knows_workers(call):
+            delays = [x for x in delays if x.cause not in ABSENT_WORKER_CAUSES]
         found += [_of_delay(call, name, delay) for delay in delays]
         if settings.state == "paused" and Cause.QUEUE_PAUSED not in [x.cause for x in delays]:
             found.append(of_queue("info", f"Queue {name} is paused", ""))

@@ -78,7 +78,7 @@ async def list_queues(call: ApiCall) -> messages.QueueList:
     state = services.state
     page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
     shown = page[:limit]
-    views = queue_views(call, shown)
+    views = await queue_views(call, shown)
     del views[count_fitting(sum(map(len, one.waiting_for_worker or ())) for one in views) :]
     cursor = views[-1].name if len(views) < len(page) else None
     return messages.QueueList(views, cursor, services.applied_index)

@@ -15,8 +15,8 @@ from timeball.cluster.state.model.records import Execution, Job, definition_of
 
 _Key = tuple[str, str]
 """A queue and a concurrency key."""
-_Place = tuple[int, int, int, int]
-"""The order of a lane, and the job id."""
+_Place = tuple[int, int, int, int, int]
+"""The order of a lane, the job id and the nominal time."""
 
 
 class KeyOrder:
@@ -35,7 +35,8 @@ class KeyOrder:
         job = execution.job
         key = job.queue, job.options.concurrency_key
         if key[1] and key_right(execution) is None and execution not in self.places:
-            place = -definition_of(execution).priority, execution.due_ms, execution.sequence, job.id
+            order = -definition_of(execution).priority, execution.due_ms, execution.sequence
+            place = *order, job.id, execution.nominal_ms
             self.places[execution] = key, place
             insort(self._lines.setdefault(key, []), place)
 
@@ -50,6 +51,10 @@ class KeyOrder:
                     self._key_changed(*key)
                 else:
                     del self._lines[key]
+
+    def first(self, queue: str, key: str) -> list[tuple[int, int]]:
+        """Return the job id and the nominal time of the first execution in a key's line, if any."""
+        return [place[3:] for place in self._lines.get((queue, key), [])[:1]]
 
     def is_behind(self, execution: Execution) -> bool:
         """Return whether another execution may have to get the key first."""

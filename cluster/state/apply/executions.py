@@ -354,7 +354,7 @@ def withdraw(store: Store, execution: Execution) -> None:
     counts = store.queues[job.queue]
     _leave(store, execution, counts)
     store.durable.discard_pinned(execution)
-    store.durable.paused.pop(execution, None)
+    store.durable.discard_paused(execution)
     move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
     store.deadlines.discard(execution)
     counts.total_skipped += 1

@@ -38,7 +38,7 @@ def set_paused(store: Store, operation: SetPaused) -> Changed:
         tables.end_pause(store, execution)
     elif execution.table is not None or fits_control(store, TABLE_BYTES + warning_bytes(reason)):
         tables.table_of(store, execution).pause = Pause(store.log_time_ms, reason)
-        store.durable.paused[execution] = None
+        store.durable.add_paused(execution)
         store.recharge(execution)
         store.touched.append(execution)
     else:

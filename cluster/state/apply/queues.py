@@ -101,6 +101,8 @@ def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueC
         return QueueConfigured(ChangeStatus.CHANGED, 0, settings)
     version = store.counters.configured
     configured = ConfiguredQueue(settings, version)
+    if settings.state == PAUSED and store.level >= feature_levels.PAUSE_TIMES:
+        configured.paused_ms = (0 if known is None else known.paused_ms) or store.log_time_ms
     if (rate := settings.rate_limit) is not None:
         meter = None if known is None else known.meter
         now_ms = store.log_time_ms

@@ -139,6 +139,7 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         for remembered in cache:
             remembered.since_ms = min(remembered.since_ms, now_ms)
     for queue in store.configured.values():
+        queue.paused_ms = min(queue.paused_ms, now_ms)
         if queue.meter is not None:
             queue.meter.rewind(now_ms)
     owed_us = max(store.catch_up_us - from_ms * 1_000, 0)

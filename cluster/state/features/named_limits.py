@@ -22,6 +22,7 @@ from timeball.cluster.state.schema.named_limits import (
     LimitDefinition,
     Override,
     OverrideRecord,
+    PauseRecord,
 )
 from timeball.cluster.state.schema.operations import (
     ConfigureLimit,
@@ -48,6 +49,15 @@ def declare_limit(store: Store, operation: DeclareLimit) -> ChangeStatus:
 
 def configure_limit(store: Store, operation: ConfigureLimit) -> ChangeStatus:
     """Change the override of a whole limit, or of one key."""
+    status, paused = _configure(store, operation), operation.paused
+    is_applied = status in (ChangeStatus.CREATED, ChangeStatus.CHANGED)
+    sets_pause = operation.reset or paused is not None
+    if is_applied and sets_pause and store.level >= feature_levels.PAUSE_TIMES:
+        store.limits.record_pause(operation.name, operation.key, bool(paused), store.log_time_ms)
+    return status
+
+
+def _configure(store: Store, operation: ConfigureLimit) -> ChangeStatus:
     limits, name, key = store.limits, operation.name, operation.key
     definition = limits.definitions.get(name)
     has_allowance = operation.max_concurrency != -1 or operation.rate_limit is not None
@@ -167,6 +177,10 @@ def _load(store: Store, record: AnyLimitRecord) -> str | None:
             if token not in store.leased or token in limits.shares:
                 return f"the share of lease {token} has no lease or appears twice"
             limits.set_share(token, record, not store.leased[token].is_idle)
+        case PauseRecord():
+            if record.limit not in limits.definitions:
+                return f"limit {record.limit!r} is paused, but does not exist"
+            limits.record_pause(record.limit, record.key, True, record.paused_ms)
     limits.changed.clear()
     return None
 

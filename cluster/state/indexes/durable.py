@@ -61,7 +61,8 @@ class DurableIndex:
         """The leased executions whose activity is `RETURNING`."""
         self.pinned: dict[str, dict[str, dict[Execution, None]]] = {}
         """The pinned executions by version and queue. No value is empty."""
-        self.paused: dict[Execution, None] = {}
+        self.paused: dict[str, dict[Execution, None]] = {}
+        """By queue. No value is empty."""
         self.waiters: dict[int, set[Execution]] = {}
         """By job id, the executions that wait for it. Some may have dropped that wait."""
         self._awaited: dict[Execution, set[int]] = {}
@@ -69,6 +70,18 @@ class DurableIndex:
         """The keys of `ExecutionTable.requests` with their executions, by job and request id."""
         self.awaiting: dict[int, dict[str, dict[Execution, None]]] = {}
         """The suspended executions that wait for a reply, by its job and its request's id."""
+
+    def add_paused(self, execution: Execution) -> None:
+        """List an execution under its queue, if it is paused."""
+        if execution.is_paused:
+            self.paused.setdefault(execution.job.queue, {})[execution] = None
+
+    def discard_paused(self, execution: Execution) -> None:
+        """Undo `add_paused`."""
+        if (listed := self.paused.get(execution.job.queue)) is not None:
+            listed.pop(execution, None)
+            if not listed:
+                del self.paused[execution.job.queue]
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -81,8 +94,7 @@ class DurableIndex:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
             self.holders[execution] = None
-        if table.pause is not None:
-            self.paused[execution] = None
+        self.add_paused(execution)
         if table.holds_key:
             self.keys.add(execution)
         if table.activity is Activity.RETURNING:

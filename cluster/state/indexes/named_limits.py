@@ -39,6 +39,7 @@ from timeball.cluster.state.schema.named_limits import (
     LimitUse,
     Override,
     OverrideRecord,
+    PauseRecord,
 )
 from timeball.cluster.state.schema.settings import RateLimit
 
@@ -124,6 +125,8 @@ class NamedLimits:
         self.definitions: dict[str, LimitDefinition] = {}
         self.overrides: dict[str, dict[str, Override]] = {}
         """By limit and key. No inner dictionary is empty, here or in `_keys` and `_leased`."""
+        self.paused_ms: dict[str, dict[str | None, int]] = {}
+        """By limit and key (None: all keys), when a pause began, from `PAUSE_TIMES` on."""
         self.shares: dict[int, LeaseShare] = {}
         """By token, for the leases that use a limit."""
         self.size = 0
@@ -306,6 +309,7 @@ class NamedLimits:
         for key in self.overrides.pop(limit, {}):
             self._count_override(key, -1)
         del self.definitions[limit], self._rules[limit]
+        self.paused_ms.pop(limit, None)
         self.size -= LIMIT_BYTES
         if self.is_bounded and (keys := self._keys.pop(limit, None)) is not None:
             self._count_keys(-keys.size, -keys.full_size)
@@ -324,6 +328,15 @@ class NamedLimits:
         elif not overrides:
             del self.overrides[limit]
         self.changed.append((limit, key))
+
+    def record_pause(self, limit: str, key: str | None, paused: bool, now_ms: int) -> None:
+        """Keep the time of a pause until it ends."""
+        times = self.paused_ms.setdefault(limit, {})
+        times.setdefault(key, now_ms)
+        if not paused:
+            del times[key]
+        if not times:
+            del self.paused_ms[limit]
 
     def hold(self, limit: str, key: str, now_ms: int, until_ms: int) -> None:
         """Set the end of a key's hold."""
@@ -425,6 +438,8 @@ class NamedLimits:
         def rewound(until_ms: int) -> int:
             return now_ms + until_ms - from_ms if until_ms > from_ms else 0
 
+        for times in self.paused_ms.values():
+            times.update({paused: min(at_ms, now_ms) for paused, at_ms in times.items()})
         for definition in list(self.definitions.values()):
             self.define(replace(definition, held_until_ms=rewound(definition.held_until_ms)))
         for limit, keys in self._keys.items():
@@ -486,6 +501,7 @@ class NamedLimits:
             {limit: overrides.copy() for limit, overrides in self.overrides.items()},
             {limit: keys.states.copy() for limit, keys in self._keys.items()},
             list(self.shares.values()),
+            {limit: times.copy() for limit, times in self.paused_ms.items()},
         )
 
     def load_key(self, record: KeyRecord) -> KeyState:
@@ -501,6 +517,7 @@ def _records(
     overrides: dict[str, dict[str, Override]],
     states: dict[str, dict[str, KeyState | bytes]],
     shares: list[LeaseShare],
+    pauses: dict[str, dict[str | None, int]],
 ) -> Iterator[Any]:
     yield from definitions
     for limit, by_key in overrides.items():
@@ -510,3 +527,6 @@ def _records(
         for key, stored in of_limit.items():
             yield from_stored(stored, 0).record(limit, key)
     yield from shares
+    for limit, times in pauses.items():
+        for paused, at_ms in times.items():
+            yield PauseRecord(limit, paused, at_ms)

@@ -88,6 +88,8 @@ class ConfiguredQueue:
     version: int
     meter: RateMeter | None = None
     """That of its rate limit, if it has one."""
+    paused_ms: int = 0
+    """When it was paused; 0 if it is not, or if that was below `PAUSE_TIMES`."""
 
     @property
     def has_window(self) -> bool:

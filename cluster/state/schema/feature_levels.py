@@ -140,6 +140,8 @@ AUDITED_PEOPLE: Final = 16  # their enqueues and reports, and anyone's schedules
 AUDITED_DROPS: Final = 16  # a full audit log drops routine entries first, and counts what it drops
 AUDITED_RESTORES: Final = 16  # an entry says when a restored cluster started
 
+PAUSE_TIMES: Final = 16  # the state records when a queue, a named limit or a key was paused
+
 VERSIONED_DECLARATIONS: Final = 16  # the order of an app's versions, and what each declares
 
 BOUNDED_LIMITS: Final = 16  # the keys of named limits have a share of the budget

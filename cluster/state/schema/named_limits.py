@@ -128,7 +128,15 @@ class LeaseShare(LimitRecord, frozen=True, tag=4):
     """The `ACQUIRE` checkpoint that was granted together with the lease."""
 
 
-AnyLimitRecord: TypeAlias = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare
+class PauseRecord(LimitRecord, frozen=True, tag=5):
+    """When a key, or a whole limit (None), was paused. It needs feature level 16."""
+
+    limit: str
+    key: str | None
+    paused_ms: int
+
+
+AnyLimitRecord: TypeAlias = LimitDefinition | OverrideRecord | KeyRecord | LeaseShare | PauseRecord
 
 
 class Acquisition(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -72,6 +72,7 @@ class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     charged: int
     charged_ms: int
     starts: list[tuple[int, int]] | None = None  # feature level 13; see `StartWindow`
+    paused_ms: int = 0  # feature level 16
 
 
 class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

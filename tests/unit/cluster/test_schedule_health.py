@@ -72,7 +72,7 @@ async def test_schedule_that_has_worked_is_blocked_only_once_a_run_waits(cluster
     assert await health(cluster, seconds=80) == ("healthy", "")
     assert (await health(cluster, seconds=10))[0] == "blocked"
     await cluster.api.pause_queue("default")
-    assert await health(cluster) == ("blocked", "Queue default is paused")
+    assert await health(cluster) == ("paused", "Queue default is paused")
     await cluster.api.pause_job(job.job_id, reason="maintenance")
     assert await health(cluster) == ("paused", "maintenance")
     assert await last_success(cluster) == ["2026-03-02T09:01:00.000Z"]

@@ -63,11 +63,15 @@ async def test_each_way_to_be_stuck_is_reported_everywhere(site, cause):
     if cause.is_intended:
         await site.cluster.advance(HOUR / 6)
         await assert_no_alarm(site)
-        left_ms -= (await site.client.wait_reason(job.execution_id)).waited_ms
+        left_ms -= (await site.client.queue(QUEUE)).wait_reasons[0].waited_ms
     await site.cluster.advance(seconds=left_ms / 1_000 + 65)
 
     queue = await site.client.queue(QUEUE)
-    reason, own = queue.wait_reason, await site.client.wait_reason(job.execution_id)
+    reason = own = queue.wait_reason
+    if cause is not Cause.SCHEDULE_PAUSED:  # which has no execution
+        own = await site.client.wait_reason(job.execution_id)
+        with pytest.raises(TimeoutError, match=re.escape(own.advice)):
+            await order.result(site.client, job.execution_id, wait_ms=1_000)
     for one in reason, own:
         assert (one.cause, one.stuck, one.remedy) == (cause.label, True, cause.remedy)
     assert reason.advice in queue_show(queue)
@@ -77,8 +81,6 @@ async def test_each_way_to_be_stuck_is_reported_everywhere(site, cause):
     for text in finding.detail, message:
         assert text.startswith(reason.text)
         assert cause.remedy in text
-    with pytest.raises(TimeoutError, match=re.escape(own.advice)):
-        await order.result(site.client, job.execution_id, wait_ms=1_000)
     label = {"cause": cause.label}
     alert = {"alertname": "TimeballQueueStuck", "severity": cause.severity, "remedy": cause.remedy}
     await site.assert_queries(
@@ -129,7 +131,7 @@ async def test_paused_keys_hide_no_fault_in_their_queue(site, monkeypatch):
 async def test_paused_job_is_found_after_a_snapshot_until_it_is_resumed(site):
     job, loaded = await stuck.job_paused(site), StateMachine()
     loaded.load(list(site.node.group.state.dump()))
-    assert [str(one.job.id) for one in loaded.durable.paused] == [job.job_id]
+    assert [str(one.job.id) for one in loaded.durable.paused[QUEUE]] == [job.job_id]
     await job.resume()
     assert not site.node.group.state.durable.paused
 

@@ -154,7 +154,7 @@ def end_pause(store: Store, execution: Execution) -> None:
     table = execution.table
     if table is not None and table.pause is not None:
         table.pause = None
-        store.durable.paused.pop(execution, None)
+        store.durable.discard_paused(execution)
         store.recharge(execution)
         store.touched.append(execution)
 

@@ -90,7 +90,9 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     job.version += 1
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.durable.discard_pinned(execution)
+    store.durable.discard_paused(execution)
     job.queue = target.name
+    store.durable.add_paused(execution)
     store.durable.add_pinned(execution)
     store.events.of_job(job, EventKind.JOB_UPDATED, why)
     store.touched.append(execution)

@@ -93,9 +93,6 @@ class Dispatch(Dispatcher):
     def held_back_by(self, queue: str) -> list[str]:
         return ["paused"]
 
-    def lacks_worker(self, queue, task):
-        return False
-
     def waiting_for_worker(self, queue: str) -> dict[str, int]:
         return {}
 

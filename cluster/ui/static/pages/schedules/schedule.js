@@ -71,7 +71,7 @@ function details({ job, explained, schedule }, at) {
   const { paused, parked, runs, skipped, missed, coalesced } = explained.timetable;
   const past = explained.past.filter(({ fate }) => fate !== "planned");
   const { health } = explained;
-  const trouble = !parked && health?.status !== "paused" && health?.cause;
+  const trouble = !parked && !(paused && health?.status === "paused") && health?.cause;
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
