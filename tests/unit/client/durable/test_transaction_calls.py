@@ -71,8 +71,12 @@ def inline(body, **options):
 
 
 def test_commit_whose_reply_is_lost_returns_its_value(connect):
-    lossy = after_first_commit(connect, lambda: 1 / 0)
-    assert inline(lambda run: run.sync.transaction("book", lossy, book), check_replays=True) == 5
+    def body(run):
+        runs.append(run)
+        return run.sync.transaction("book", lossy, book)
+
+    lossy, runs = after_first_commit(connect, lambda: 1 / 0), []
+    assert (inline(body), len(runs)) == (5, 1)
     assert query(connect) == [5]
 
 
