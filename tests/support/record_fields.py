@@ -78,7 +78,7 @@ NOT_IN_SNAPSHOTS = fields(
     QueueCounts="leased_by_key leased_to_workflows idle",
     RecurringJobs="_bounds",
     Declarations="_by_module",
-    DurableIndex="abandoned shortages returning",
+    DurableIndex="stopped abandoned shortages returning",
     NamedLimits="changed _checks _epoch _rules",
     KeyState="epoch",
     Receipt="_numbers",
@@ -254,6 +254,7 @@ def limited_state():
     for name, burst in (("window", 0), ("bucket", 9)):
         driver.apply(DeclareLimit(name, "shop", Allowance(3, RateLimit(9, 1_000, burst)), None))
         driver.apply(ConfigureLimit(name, name, 2), HoldLimit(name, "held", delay_ms=1 + burst))
+        driver.apply(ConfigureLimit(name, "paused", paused=True))
         hold = driver.lease(driver.submit(options=Options(limits=(LimitUse(name, "a", 2),))))
         uses = (LimitUse(name, name),)
         write = CheckpointWrite(*hold, "quota", CheckpointKind.ACQUIRE, uses=uses, has_turn=True)
