@@ -34,6 +34,7 @@ ARGUMENTS = {
     "schedule": messages.Every(60_000),
     "steps": {"a": messages.NewStep()},
     "declarations": messages.TaskDeclarations(()),
+    "check": messages.DeclarationsCheck(),
     "request": messages.ScheduleApply(),
     "until": 60_000,
     "wait_ms": 60_000,
