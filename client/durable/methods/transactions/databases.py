@@ -57,13 +57,16 @@ def sqlstate_of(error: BaseException) -> str | None:
 
 async def _begin(connect: Callable[[], Any], is_async: bool, stack: AsyncExitStack) -> Transaction:
     async def enter(manager: Any) -> Any:
-        if not hasattr(manager, "__aenter__") and not hasattr(manager, "__enter__"):
+        if hasattr(manager, "__aenter__"):
+            if is_async:
+                return await stack.enter_async_context(manager)
+        elif hasattr(manager, "__enter__"):
+            entered = stack.enter_context(manager)  # in any case, so that it is closed
+            if not is_async:
+                return entered
+        else:
             raise CheckpointTypeError(f"{_EXPECTED}; it has returned {type(manager).__name__}")
-        if hasattr(manager, "__aenter__") != is_async:
-            raise CheckpointTypeError(MIXED)
-        if is_async:
-            return await stack.enter_async_context(manager)
-        return stack.enter_context(manager)
+        raise CheckpointTypeError(MIXED)
 
     if inspect.iscoroutine(opened := connect()):
         if not is_async:
