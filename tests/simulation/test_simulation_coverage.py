@@ -39,7 +39,7 @@ OF_OTHER_FEATURES = {
     "real_worker": {"StageLetter", "UploadGraph"},
     "store": {"UseStores", "ResetStores"},
     "workflows": {"ContinueWorkflows"},
-    "jobs": {"EarlyClaim"},
+    "jobs": {"EarlyClaim", "SetBudget"},
 }
 """The operations that the mixed workload need not cause, by the feature that does."""
 
@@ -53,8 +53,8 @@ def short_plan(seed: int, feature: str) -> Plan:
     """Only a repair of time needs a fault. The rest is cheapest on one node."""
     if feature == "durable":
         return plan(seed, [LEAP], [feature], DEFAULTS)
-    limits = Limits(keep_dead=seed % 2 * 100, max_state_bytes=50_000_000, small_entries=True)
-    features = [feature, "archive", *["workflows"] * (feature == "notifications")]
+    limits = Limits(max_state_bytes=50_000_000 * (feature == "jobs"), small_entries=True)
+    features = [feature, *["archive"] * (seed % 2), *["workflows"] * (feature == "notifications")]
     drawn = replace(plan(seed, (), features, limits), nodes=1, skews_ms=[0], faults=[])
     return replace(drawn, length_ms=15_000, huge_values=True, bytes_per_s=12_500_000)
 
