@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from support.sim.faults import LEAP
 from support.sim.limits import DEFAULTS, Limits
-from support.sim.mixed.actions import ACTIONS
+from support.sim.mixed import workload
+from support.sim.mixed.actions import ACTIONS, SUBMITS
 from support.sim.mixed.draws import draw_mix
 from support.sim.mixed.programs import STEPS
 from support.sim.plans import Plan, plan
@@ -69,7 +70,14 @@ def test_every_option_of_a_job_is_drawn_with_every_other():
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("feature", ["mixed", *OF_OTHER_FEATURES])
-def test_every_operation_reaches_the_log(feature: str):
+def test_every_operation_reaches_the_log(feature: str, monkeypatch: pytest.MonkeyPatch):
+    def even_mix(rng, *tables):
+        """Without weights, and with more actions than jobs, it takes fewer seeds."""
+        even = {"steps": [*STEPS], "submits": [*SUBMITS], "actions": [*ACTIONS]}
+        return draw_mix(rng, *tables)._replace(**even, pause_s=0.3)
+
+    monkeypatch.setattr(workload, "draw_mix", even_mix)
+    monkeypatch.setattr(workload, "MAX_UNFINISHED", 8)
     of_mixed = operations_below(Operation).difference(*OF_OTHER_FEATURES.values())
     of_mixed |= {f"step {name}" for name in STEPS} | {f"action {name}" for name in ACTIONS}
     missing = OF_OTHER_FEATURES.get(feature, of_mixed)

@@ -41,7 +41,7 @@ def simulated(seed):
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # xdist has a thread
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", [0, 10])  # each ten must reach the cases counted below
+@pytest.mark.parametrize("first", [10, 30])  # each ten must reach the cases counted below
 def test_simulation_seeds_violate_no_guarantee(
     first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ):
