@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from langchain.chat_models.base import _ConfigurableModel
+from langchain.chat_models import base as chat_models
 from langchain_core import exceptions, messages, runnables
 from langchain_core.globals import get_llm_cache
 from langchain_core.language_models import BaseChatModel
@@ -30,14 +30,16 @@ from timeball.client.handlers.durable_methods import UNCHECKED
 
 if TYPE_CHECKING:
     _Model = BaseChatModel
+    _ConfigurableModel = chat_models._ConfigurableModel
 else:
     _Model = object  # the class that a mixin extends is chosen for each instance
+    # If LangChain drops this private class, `durable` refuses only such models.
+    _ConfigurableModel = getattr(chat_models, "_ConfigurableModel", type("Missing", (), {}))
 
 T = TypeVar("T")
 
 _BATCH_ITEM = "__timeball_batch_item"
-_VOLATILE = re.compile(r"""\bid['"]?(=|: )['"][\w-]{36,}['"]|(?<=\w)\?\S*(?i:signature|sig)=\S*""")
-"""The random id of a message that a prompt quotes, and the signature of a URL."""
+_ID = re.compile(r"""\bid['"]?(=|: )['"][\w-]{36,}['"]""")
 
 
 def extended(instance: T, mixin: type) -> T:
@@ -67,6 +69,8 @@ class Place:
     owner: BaseChatModel | BaseTool | None = None
     prompts: set[str] = field(default_factory=set)
     """The digests of what models have been asked here."""
+    sources: tuple[object, ...] = ()
+    """The system prompt of an agent, and the middleware that has replaced it."""
     refusal: CheckpointError | None = None
 
 
@@ -207,7 +211,8 @@ class _Request:
         if isinstance(parsed := extras.get("parsed"), BaseModel):  # its parser also takes a dict
             extras["parsed"] = parsed.model_dump(mode="json", by_alias=True)
         answer = {"prompt": self._prompt, "response": ResultCodec().dump(response)}
-        return self._checks.with_question(answer)
+        called = [each["name"] for each in getattr(response, "tool_calls", ())]
+        return self._checks.with_question(answer, called)
 
     def load(self, stored: Any) -> Any:
         """The calls of one node are numbered in their order, which threads may not repeat."""
@@ -231,11 +236,12 @@ def _for_streams(model: BaseChatModel, limits: ModelLimits) -> BaseChatModel:
 def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
     history = messages.convert_to_messages([prompt] if isinstance(prompt, str) else prompt)
 
-    def texts_of(*kinds: type[messages.BaseMessage]) -> list[str]:
-        found = (each.content for each in history if isinstance(each, kinds))
+    def texts_of(*kinds: type[messages.BaseMessage], start: int = 0) -> list[str]:
+        found = (each.content for each in history[start:] if isinstance(each, kinds))
         parts = (part for each in found for part in ([each] if isinstance(each, str) else each))
         plain = (x if isinstance(x, str) else text_of({**x, "id": None}) for x in parts)
-        return [_VOLATILE.sub("", each) for each in plain]
+        # A prompt that quotes whole messages has their random ids.
+        return [_ID.sub("", each) if "additional_kwargs" in each else each for each in plain]
 
     output = options.get("response_format")
     if isinstance(output, dict):
@@ -243,13 +249,15 @@ def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
     last = history[-1] if history else None
     return Question(
         instructions=texts_of(messages.SystemMessage),
+        sources=[*current_place().sources, *texts_of(messages.SystemMessage, start=1)],
+        length=len(history),
         prompt=texts_of(messages.HumanMessage, messages.ChatMessage),
         output=[signature("", each.get("parameters")) for each in _functions_of([output])],
         # Optional parameters count too, because they are in the name of a tool's checkpoint.
-        tools=[
-            signature(each["name"], each.get("parameters"), "properties")
+        tools={
+            each["name"]: signature(each["name"], each.get("parameters"), "properties")
             for each in _functions_of(options.get("tools") or ())
-        ],
+        },
         model=model,
         is_correction=isinstance(last, messages.ToolMessage)
         and (last.status == "error" or last.text.startswith("Error: Failed to parse")),
@@ -274,6 +282,12 @@ class ConfigurableModel(_ConfigurableModel):
         """Return a durable copy; None for an object of another type."""
         if not isinstance(target, _ConfigurableModel):
             return None
+        has_operations = "_queued_declarative_operations" in vars(target)
+        if not (has_operations and hasattr(_ConfigurableModel, "_model")):
+            raise TypeError(
+                "Timeball cannot make a configurable model durable in this version of LangChain; "
+                "upgrade Timeball, or call init_chat_model without configurable_fields"
+            )
         durable = cls()
         vars(durable).update(vars(target))
         return durable

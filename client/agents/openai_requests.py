@@ -21,22 +21,22 @@ PARAMETERS = (
 """The first parameters of a model's methods. The SDK passes them by position or by name."""
 
 
-def question_of(given: dict[str, Any], model: str) -> Question:
-    """Return the question, given a request's arguments by name."""
+def question_of(given: dict[str, Any], model: str, source: object) -> Question:
+    """Return the question, given a request's arguments by name and the agent's `instructions`."""
     items, schema = given["input"], given["output_schema"]
     items = [{"role": "user", "content": items}] if isinstance(items, str) else [*map(dict, items)]
     template = (given.get("prompt") or {}).get("id", "")
-    tools = [signature(x.name, getattr(x, "params_json_schema", None)) for x in given["tools"]]
+    fixed = [template, *_texts_of(items, "system", "developer")]
+    tools = {x.name: getattr(x, "params_json_schema", None) for x in given["tools"]}
+    tools |= {x.tool_name: x.input_json_schema for x in given["handoffs"]}
     is_text = schema is None or schema.is_plain_text()
     return Question(
-        instructions=[
-            given["system_instructions"] or "",
-            template,
-            *_texts_of(items, "system", "developer"),
-        ],
+        instructions=[given["system_instructions"] or "", *fixed],
+        sources=[source, *fixed],
+        length=len(items),
         prompt=list(_texts_of(items, "user")),
         output=[] if is_text else [signature("", schema.json_schema())],
-        tools=tools + [signature(x.tool_name, x.input_json_schema) for x in given["handoffs"]],
+        tools={name: signature(name, each) for name, each in tools.items()},
         model=model,
         called={item["name"] for item in items if item.get("type") == "function_call"},
     )
@@ -46,7 +46,7 @@ def _texts_of(items: list[dict[str, Any]], *roles: str) -> Iterator[str]:
     for content in (item.get("content") or "" for item in items if item.get("role") in roles):
         for part in [{"text": content}] if isinstance(content, str) else content:
             file = part.get("image_url") or part.get("file_url") or part.get("file_data")
-            yield part.get("text") or str(file or part.get("file_id")).partition("?")[0]
+            yield part.get("text") or str(file or part.get("file_id"))
 
 
 def with_whole_streams(model: Any) -> Any:
@@ -54,9 +54,13 @@ def with_whole_streams(model: Any) -> Any:
 
     The SDK checks that only at OpenAI's own URL. It has no switch, and its events omit the reason.
     """
-    fetch = getattr(model, "_fetch_response", None)
-    if fetch is None or not isinstance(model, agents.OpenAIChatCompletionsModel):
+    if not isinstance(model, agents.OpenAIChatCompletionsModel):
         return model
+    if (fetch := getattr(model, "_fetch_response", None)) is None:
+        raise agents.UserError(
+            "Timeball cannot notice a truncated stream in this version of openai-agents; upgrade "
+            "Timeball, or pass require_finish_reason=False to DurableRunner"
+        )
 
     async def fetch_checked(*args: Any, **kwargs: Any) -> Any:
         fetched = await fetch(*args, **kwargs)

@@ -33,7 +33,7 @@ try:
     from pydantic_ai.usage import RunUsage
     from pydantic_core import to_json, to_jsonable_python
 
-    from timeball.client.agents.pydantic_requests import WholeStreams, question_of
+    from timeball.client.agents import pydantic_requests
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         f"this module needs pip install '.[pydantic-ai]', run in a clone of Timeball ({error})",
@@ -148,7 +148,7 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
     def get_wrapper_model(self, model: Model) -> Model | None:
         """In a checkpoint, keep a stream that ends early from being stored as the answer."""
         is_stored = current_execution(required=False) is not None and not self.in_durable_context
-        return WholeStreams(model) if is_stored else None
+        return pydantic_requests.WholeStreams(model) if is_stored else None
 
     def _find_model_id(self, model: Model) -> str | None:
         """Accept any model, such as that of `agent.override`: a checkpoint runs in this process.
@@ -341,18 +341,24 @@ class _Checkpoints(durable_exec.JournalCallableOperationBackend[Mapping[str, Any
         defined = self._tools.get(operation.toolset_id, {}).get(own_name or name)
         return False if defined is not None and calls.is_marked(defined.function) else {}
 
+    def bind(self, operation: durable_exec.DurableOperation[Any, Any, Any]) -> Any:
+        if isinstance(operation.operation_id, durable_exec.ModelRequestId):
+            operation = replace(operation, cache_identity=pydantic_requests.WholeRequest())
+        return super().bind(operation)
+
     async def execute(
         self,
         *,
         operation_id: durable_exec.DurableOperationId,
         name: str,
         body: Callable[[], Awaitable[object]],
-        cache_key: tuple[object, ...],
+        cache_key: tuple[Any, ...],
         **_: object,
     ) -> object:
         match operation_id:
             case durable_exec.ModelRequestId(model_name=model):
-                return await _request(body, question_of(cache_key, model), self._limits)
+                question = pydantic_requests.question_of(cache_key[0], model)
+                return await _request(body, question, self._limits)
             case durable_exec.ToolsetCallToolId():
                 return await _tool_result(body)
             case durable_exec.ToolsetValidateToolArgumentsId():
@@ -488,7 +494,8 @@ async def _request(
     async def call() -> object:
         checks.before_request()
         try:
-            return checks.with_question(await body())
+            answer = await body()
+            return checks.with_question(answer, pydantic_requests.tools_called_in(answer))
         except exceptions.ModelAPIError as error:
             raise ModelFailed(
                 _name_of(type(error)), _fields_of(error), _partial_of(error)

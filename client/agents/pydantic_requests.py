@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from pydantic_ai import messages
+from pydantic_ai import durable_exec, messages
 from pydantic_ai.exceptions import ModelConnectionError
-from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
+from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 
 from timeball.client.agents.questions import Question, signature
 
 
-def question_of(inputs: Sequence[object], model: str) -> Question:
-    """Return the question, given what the framework passes to identify a request."""
-    history = next(each for each in inputs if isinstance(each, list))
-    given = next(each for each in inputs if isinstance(each, ModelRequestParameters))
+class WholeRequest:
+    """A `CacheIdentity` that passes a request on as it is. The framework's own one is opaque."""
+
+    def project(self, params: object) -> tuple[object, ...]:
+        """Return the `cache_key`."""
+        return (params,)
+
+
+def question_of(request: durable_exec.ModelRequestParams, model: str) -> Question:
+    """Return what a request asks."""
+    history, given = request.messages, request.model_request_parameters
     parts = [part for message in history for part in message.parts]
     system = [part for part in parts if isinstance(part, messages.SystemPromptPart)]
     schemas = [tool.parameters_json_schema for tool in given.output_tools]
@@ -26,13 +33,33 @@ def question_of(inputs: Sequence[object], model: str) -> Question:
     return Question(
         instructions=[x.content for x in system]
         + [x.content for x in given.instruction_parts or ()],
+        sources=_sources_of(request, [x.content for x in system]),
+        length=len(history),
         prompt=[y for x in parts if isinstance(x, messages.UserPromptPart) for y in _texts_of(x)],
         output=[signature("", schema) for schema in schemas],
-        tools=[signature(x.name, x.parameters_json_schema) for x in given.function_tools],
+        tools={x.name: signature(x.name, x.parameters_json_schema) for x in given.function_tools},
         model=model,
         called={part.tool_name for part in parts if isinstance(part, messages.ToolCallPart)},
         is_correction=any(getattr(x, "retry", None) for each in history[-1:] for x in each.parts),
     )
+
+
+def _sources_of(request: durable_exec.ModelRequestParams, system: list[str]) -> list[object]:
+    """An agent has no public list of its functions. Without one, any other text is a mismatch."""
+    agent: Any = request.run_context.agent
+    parts = request.model_request_parameters.instruction_parts or ()
+    try:
+        declared = [x.instruction for x in (*agent._instructions, *agent._cap_instructions)]
+        functions = [x.function for x in agent._system_prompt_functions]
+        declared += [*agent._system_prompts, *functions] if functions else system
+    except AttributeError:
+        return []
+    return [*declared, *(x.content for x in parts if not x.dynamic)]
+
+
+def tools_called_in(answer: dict[str, Any]) -> list[object]:
+    """Return the names of the tools that an encoded response calls. A streamed one is wrapped."""
+    return [part.get("tool_name") for part in answer.get("response", answer).get("parts", ())]
 
 
 def _texts_of(part: messages.UserPromptPart) -> Iterator[str]:
@@ -43,7 +70,7 @@ def _texts_of(part: messages.UserPromptPart) -> Iterator[str]:
             case messages.BinaryContent():
                 yield each.identifier
             case messages.FileUrl():
-                yield each.url.partition("?")[0]  # a signature differs each time
+                yield each.url
 
 
 class WholeStreams(WrapperModel):

@@ -1,7 +1,7 @@
 """Stores with each answer of a model what it was asked, so that no other question gets it.
 
 A question is stored as short digests. They leave out what does not change the meaning of an answer:
-settings, descriptions, optional fields, and the results of tools, which are checkpoints themselves.
+settings, descriptions, optional fields, unused tools, and tools' results, which are checkpoints.
 An answer that was stored without a question is accepted.
 """
 
@@ -13,9 +13,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from timeball.client.agents import calls, runs
+from timeball.client.agents.instructions import digest_of_sources
 from timeball.client.handlers.durable_methods import UNCHECKED
 
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
+_SIGNED_QUERY = re.compile(r"\?[\w%&=+/:;.~-]*(?i:signature|sig|token)=[\w%&=+/:;.~-]*")
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+>")
 _DIFFERENCES = {
     "instructions": "other instructions",
     "prompt": "another prompt",
@@ -24,8 +27,8 @@ _DIFFERENCES = {
     "is_correction": "another verdict on the previous answer",
 }
 _REMEDY = (
-    "Build prompts and instructions from checkpoints. If the stored answers still fit, run the "
-    "agent inside `with run.unchecked():`"
+    "Build prompts and instructions from checkpoints or in a `checkpointed` function. If the "
+    "stored answers still fit, run the agent inside `with run.unchecked():`"
 )
 
 
@@ -39,18 +42,22 @@ class Question:
     """A request to a model, in terms that all frameworks share.
 
     Attributes:
+        sources: The texts and functions from which the agent builds its instructions.
         prompt: What the user has said, in the whole conversation.
+        length: The number of messages in the conversation.
         output: The `signature` of each output type.
-        tools: The `signature` of each tool.
+        tools: The `signature` of each tool, by its name.
         model: The model's name. It tells only agents without a name apart.
         called: The names of the tools that the model has called so far.
         is_correction: Whether the framework has rejected a part of the previous answer.
     """
 
     instructions: Sequence[str]
+    sources: Sequence[object]
     prompt: Sequence[str]
+    length: int
     output: Collection[str]
-    tools: Collection[str]
+    tools: Mapping[str, str]
     model: str
     called: Collection[str] = ()
     is_correction: bool = False
@@ -64,13 +71,17 @@ class ModelCall:
         self._agent = agent = runs.current_agent() if self._run else None
         if agent is not None:
             agent.check_tools(question.called)
+        self._tools = {name: calls.digest(each) for name, each in question.tools.items()}
+        self._has_only_tools = not any(question.instructions)
+        """Whether nothing but its tools tells this agent from another."""
         self._asked: dict[str, Any] = {
             "instructions": _without_times(question.instructions),
+            "sources": digest_of_sources(question.sources),
             "prompt": _without_times(question.prompt),
-            "exact": calls.digest(*question.instructions, *question.prompt),
+            "length": question.length,
+            "exact": _digest(*question.instructions, *question.prompt),
             "output": calls.digest(*sorted(question.output)),
-            "tools": sorted(map(calls.digest, question.tools)),
-            "model": "" if agent and agent.is_named else calls.digest(question.model),
+            "model": "" if agent and agent.is_named else _digest(question.model),
             "is_correction": question.is_correction,
         }
 
@@ -80,12 +91,16 @@ class ModelCall:
             self._agent.check_new_call()
         if self._agent is not None and self._is_checked:
             self._agent.check_not_inserted()
+            run, name = self._agent.run, self._agent.name
+            if run.notes.get(__name__, {}).get(_key_of(self._asked), name) != name:
+                runs.refuse(run, f"another run has taken the stored answer for {name!r}", _REMEDY)
             if self._asked["is_correction"]:
                 self._agent.check_new_correction()
 
-    def with_question(self, answer: dict[str, Any]) -> dict[str, Any]:
-        """Return the value of the checkpoint."""
-        return {**answer, "question": self._asked}
+    def with_question(self, answer: dict[str, Any], called: Collection[object]) -> dict[str, Any]:
+        """Return the value of the checkpoint. `called` names the tools that the answer calls."""
+        tools = (x for name, x in self._tools.items() if self._has_only_tools or name in called)
+        return {**answer, "question": {**self._asked, "tools": sorted(tools)}}
 
     def answer_in(self, stored: dict[str, Any]) -> dict[str, Any]:
         """Reverse `with_question`. Fail the attempt if the answer is to another question."""
@@ -94,21 +109,53 @@ class ModelCall:
             self._agent.is_unrecorded = earlier is None
         if run is None or earlier is None or not self._is_checked:
             return stored
+        if is_recomputed := self._is_recomputed(earlier):
+            asked = {**asked, "instructions": earlier["instructions"]}
         found = [text for part, text in _DIFFERENCES.items() if earlier[part] != asked[part]]
-        if not set(earlier["tools"]) <= set(asked["tools"]):
+        if not set(earlier["tools"]) <= set(self._tools.values()):
             found.append("a tool that is gone or has other parameters")
         if found:
             where = run.scope_name or "model"
             what = f"the stored answer of {where!r} is to a request with {' and '.join(found)}"
             runs.refuse(run, what, _REMEDY)
-        if earlier["exact"] != asked["exact"]:
+        if is_recomputed:
+            assert self._agent is not None
+            run.notes.setdefault(__name__, {})[_key_of(earlier)] = self._agent.name
+            run.warn(
+                "a function has built other instructions than in an earlier run, and the stored "
+                "answer is used; make that function `checkpointed`"
+            )
+        elif earlier["exact"] != asked["exact"]:
             run.warn(
                 "a model's prompt or instructions have another date or time than in an earlier "
                 "run, and the stored answer is used; get the date from a checkpoint"
             )
         return stored
 
+    def _is_recomputed(self, earlier: dict[str, Any]) -> bool:
+        """Whether the same code has built other instructions, for what must be the same run.
+
+        If only their instructions tell two runs apart, the items of a loop may have shifted.
+        """
+        if self._agent is None or earlier["instructions"] == self._asked["instructions"]:
+            return False
+        is_same_code = earlier["sources"] == self._asked["sources"] != ""
+        return is_same_code and not any(
+            all(other[part] == earlier[part] for part in ("sources", "prompt", "length"))
+            and other["instructions"] != earlier["instructions"]
+            for other in self._agent.questions_of_other_runs
+        )
+
+
+def _key_of(question: dict[str, Any]) -> tuple[str, int]:
+    return question["exact"], question["length"]
+
+
+def _digest(*texts: str) -> str:
+    """Leave out the signature of a URL and the address of an object, which differ in each run."""
+    return calls.digest(*(_ADDRESS.sub("", _SIGNED_QUERY.sub("", text)) for text in texts))
+
 
 def _without_times(texts: Sequence[str]) -> str:
     """As in the arguments of any checkpoint, correct code may pass the current time."""
-    return calls.digest(*(_TIME.sub("?", text) for text in texts))
+    return _digest(*(_TIME.sub("?", text) for text in texts))

@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import cached_property
 from itertools import dropwhile, takewhile
 from typing import Any, NoReturn
 
@@ -18,8 +19,8 @@ from timeball.client.agents import calls, lost_state
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
-from timeball.client.messages import digest_of, split_result
-from timeball.client.messages.internal_records import AGENT_ENDED, is_internal
+from timeball.client.messages import Checkpoint, digest_of, split_result
+from timeball.client.messages.internal_records import AGENT_ENDED, GRAPH_NODES, is_internal
 
 _DEFAULT_NAMES = ("agent", "LangGraph")
 _MODEL_CALL = re.compile(r"(?P<node>[^/]+/)?model( \d+)?")
@@ -94,35 +95,67 @@ class AgentRun(ScopeRecord):
         self._end = AGENT_ENDED + digest_of(self.name)
         end = self._durable.stored.get(self._end)
         self._has_ended = end is not None and end.value == _count_answers(self._earlier)
+        self._has_other_nodes = False
+
+    @cached_property
+    def questions_of_other_runs(self) -> list[dict[str, Any]]:
+        """The stored questions of the runs whose scopes differ from this one only by a number."""
+        first = self.name.rpartition(" ")[0] if self.is_repeat else self.name
+        answer = re.compile(rf"{re.escape(first)}( \d+)?/{_MODEL_CALL.pattern}")
+        values = (
+            calls.restored(split_result(each.value)[0])
+            for each in list(self._durable.stored.values())
+            if answer.fullmatch(each.name) and not each.name.startswith(self._prefix)
+        )
+        return [x["question"] for x in values if isinstance(x, dict) and "question" in x]
+
+    def declare_nodes(self, names: Collection[str]) -> None:
+        """Record the nodes of a graph, or compare them with those that the run has begun with."""
+        record, nodes = GRAPH_NODES + digest_of(self.name), calls.digest(*sorted(names))
+        if stored := self._durable.stored.get(record):
+            self._has_other_nodes = stored.value != nodes and not UNCHECKED.get()
+        elif not self._earlier:
+            self._durable.add_fact(record, nodes)
 
     def check_new_call(self) -> None:
         """Call this before a model or a tool really runs."""
         if self._has_ended:
             self._refuse_new_call()
+        if self._has_other_nodes and (ahead := self._unreached()):
+            what = f"{self.name!r} has other nodes, and would make a new call before {ahead[0]!r}"
+            refuse(self.run, what)
         if self._outer is not None:
             self._outer.check_new_call()
 
     def check_not_inserted(self) -> None:
-        """Fail if a new run stands where the task has run another agent, and has then waited.
+        """Fail if a new run stands before a stored receive, or before another agent and a wait.
 
-        It may be that agent with a new name, whose tools would run again and whose new result would
-        get the old approval. A task that has come past that place in any branch is not refused.
+        Its result would get the approval of another result. It may also be that agent with a new
+        name, whose tools would run again. A task that has come past that place in any branch is not
+        refused. An agent inside another is compared only with the calls of its tool or node.
         """
-        if self._outer is not None or _count_answers(self._earlier):
+        if _count_answers(self._earlier):
             return
-        made, stored = self._durable.made, list(self._durable.stored.values())
-        others = [
-            x for x in stored if not is_internal(x.name) and not x.name.startswith(self._prefix)
+        made, around = self._durable.made, f"{self.name.rpartition('/')[0]}/" if self._outer else ""
+        stored = [
+            each
+            for each in list(self._durable.stored.values())
+            if each.name.startswith(around) and not is_internal(each.name)
         ]
-        ahead = list(takewhile(lambda x: x.name not in made, reversed(others)))[::-1]
-        ahead = list(dropwhile(lambda x: not x.name.endswith("/prompt"), ahead))
+        others = list(dropwhile(lambda x: x.name.startswith(self._prefix), reversed(stored)))
+        ahead = list(takewhile(lambda x: x.name not in made, others))[::-1]
+        if len(ahead) < len(others) and others[len(ahead)].name.startswith(self._prefix):
+            return  # it had begun before them, in another branch
+        ahead = list(dropwhile(lambda x: not _is_run_or_receive(x), ahead))
         if all(x.kind == "value" for x in ahead):
             return
         waits = (x for x in others if x.kind != "value" and x.name in made)
-        if all(x.status != "pending" and x.end_ms <= ahead[0].end_ms for x in waits):
-            other = ahead[0].name.removesuffix("/prompt")
+        begun_ms = ahead[0].created_ms or ahead[0].end_ms
+        if all(x.status != "pending" and x.end_ms <= begun_ms for x in waits):
+            verb = "run" if ahead[0].kind == "value" else "waited for"
+            other = f"{verb} {ahead[0].name.removesuffix('/prompt')!r}"
             remedy = "If it is only added, you can also run it inside `with run.unchecked():`"
-            refuse(self.run, f"the task now runs {self.name!r} where it has run {other!r}", remedy)
+            refuse(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
 
     def check_new_correction(self) -> None:
         """Call this before a model is really asked to correct its answer."""
@@ -152,6 +185,10 @@ class AgentRun(ScopeRecord):
             refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
         if answers := _count_answers(self._inside(self._durable.stored)):
             self._durable.add_fact(self._end, answers)
+
+
+def _is_run_or_receive(stored: Checkpoint) -> bool:
+    return stored.name.endswith("/prompt") or stored.kind == "receive"
 
 
 def _count_answers(names: list[str]) -> int:

@@ -36,6 +36,7 @@ RENEWAL = "$renewal-"  # a later lease has paid for an acquisition again
 SKIP = "$skip-"  # listens for an operator's request to skip a message
 REJECTED = "$rejected-"  # the rejection of a request of the wrong type
 AGENT_ENDED = "$answered-"  # a run of an agent has ended, with this many answers
+GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has begun
 KEPT = "$kept-"  # a reply from before the last restart
 
 # Names of writes and calls that create no record.

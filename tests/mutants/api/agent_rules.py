@@ -120,4 +120,28 @@ RULES = (
         "False",
         ["test_an_output_function_runs_once_for_each_answer"],
     ),
+    Mutant(
+        "agent-accepts-instructions-from-other-code",
+        "Only the same function may build other instructions.",
+        "client/agents/questions.py::ModelCall._is_recomputed",
+        "return is_same_code and",
+        "return True and",
+        ["test_a_changed_function_for_instructions_is_a_mismatch"],
+    ),
+    Mutant(
+        "agent-runs-shift-by-their-instructions",
+        "Runs that only their instructions tell apart keep their answers.",
+        "client/agents/questions.py::ModelCall._is_recomputed",
+        "self._agent.questions_of_other_runs",
+        "()",
+        ["test_runs_that_differ_only_in_computed_instructions_must_not_shift"],
+    ),
+    Mutant(
+        "new-node-gets-an-old-approval",
+        "A graph with other nodes makes no new call before a stored one.",
+        f"{RUNS}::AgentRun.check_new_call",
+        "self._has_other_nodes and",
+        "False and",
+        ["test_a_new_node_does_not_get_the_old_approval"],
+    ),
 )

@@ -1,6 +1,7 @@
 """The same agent in each framework. Each returns `async ask(prompt)`."""
 
 import agents
+from langchain.agents.middleware import dynamic_prompt
 from langchain.agents.structured_output import ToolStrategy
 from pydantic_ai import Agent
 from pydantic_ai.models.openai import OpenAIResponsesModel
@@ -44,6 +45,8 @@ def openai_agents(
 def langgraph(url, instructions=None, tools=(), output=None, responses=False, name=None, **options):
     model = langgraph_shop.model_at(url).model_copy(update={"use_responses_api": responses})
     parts = {"system_prompt": instructions, "response_format": output and ToolStrategy(output)}
+    if callable(instructions):
+        parts["middleware"] = [dynamic_prompt(parts.pop("system_prompt"))]
     agent = create_agent(model, tools, name=name, **parts, **options)
 
     async def ask(prompt="Help me.", state=None):
