@@ -212,6 +212,7 @@ class Store:
         self.instructed = []
         self.ended_workflows = []
         self.deleted_runs = {}
+        self.keys.of_deleted.clear()
         self.durable.shortages.clear()
         self.limits.changed.clear()
         self.events = EventBatch()

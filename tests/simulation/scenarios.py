@@ -62,11 +62,11 @@ class Scenario:
         self._plan = replace(Plan(0, 3, 0, 0, seconds * 1000, 800, [0, 0, 0], ordered), **parts)
         self._patches = patches
 
-    def violations(self, seed: int) -> list[str]:
+    def violations(self, seed: int, **parts: Any) -> list[str]:
         with contextlib.ExitStack() as stack:
             for patch in self._patches:
                 stack.enter_context(mock.patch.object(*patch))
-            return simulate(replace(self._plan, seed=seed)).violations
+            return simulate(replace(self._plan, seed=seed, **parts)).violations
 
 
 def repeated(kind: str, every_ms: int, until_s: int, for_ms: int = 0) -> list[Fault]:

@@ -7,7 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.sim.limits import DEFAULTS
+from simulation.scenarios import mixed
+
+from support.sim.limits import DEFAULTS, Limits
 from support.sim.plans import plan
 from support.sim.run import simulate
 
@@ -31,3 +33,8 @@ def test_real_workers_finish_their_tasks_and_give_the_same_trace_in_another_proc
         check=True,
     )
     assert f"trace {run.trace_hash}" in other.stdout
+
+
+def test_dead_letter_that_leaves_memory_at_once_keeps_its_key_for_a_replay():
+    scenario = mixed(8, "fail", "send_or_start", pause_s=0.2, batch=1, queue=0.5)
+    assert scenario.violations(0, archive=True, limits=Limits(keep_dead=0)) == []

@@ -244,7 +244,8 @@ def _drop_job(store: Store, job: Job) -> None:
     assert job.state is not _ACTIVE
     if store.dump is not None:
         store.dump.keep_job(job)
-    if job.idempotency_key:
+    if job.idempotency_key and (key := store.keys.kept(job.id)) is not None:
+        store.keys.of_deleted[job.id] = key
         store.keys.drop(job.id)
     if store.workflows.steps_by_job:
         store.workflows.job_dropped(job.id, store.level >= RESUMED_OVERDUE)

@@ -116,6 +116,8 @@ class IdempotencyKeys:
         """Keys held until their job ends, by job id, for as long as the job is stored."""
         self._covered: dict[KeyName, IdempotencyKey] = {}
         """Keys with a window whose name a job holds until its end. They count again after it."""
+        self.of_deleted: dict[int, IdempotencyKey] = {}
+        """By job id, the kept keys of the jobs that this entry has deleted, for the archive."""
         self.windowed = 0
         """How many keys with a window are in memory."""
         self.size = 0

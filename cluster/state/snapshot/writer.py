@@ -70,7 +70,9 @@ def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
 
 def job_fields(job: Job, keys: IdempotencyKeys) -> tuple[Any, ...]:
     """Return the fields of a `JobRecord`, with the key that the job holds until it ends."""
-    return job.stored(_held_key(keys.kept(job.id)) if job.idempotency_key else None)
+    if not job.idempotency_key:
+        return job.stored(None)
+    return job.stored(_held_key(keys.kept(job.id) or keys.of_deleted.get(job.id)))
 
 
 def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:

@@ -155,4 +155,20 @@ RULES = (
         "",
         ["test_a_deadline_that_stops_a_task_is_one_failure"],
     ),
+    Mutant(
+        "cycle-through-a-future-run-is-missed",
+        "A run that will be buffered behind a stuck one is stuck.",
+        "cluster/state/apply/durable/deadlocks.py::_Search.has_stuck_waits",
+        "timetable.overlap == BUFFER_ONE",
+        "False",
+        ["test_wait_for_a_later_run_that_will_be_buffered_is_a_cycle"],
+    ),
+    Mutant(
+        "archive-loses-the-key-of-a-deleted-job",
+        "A dead letter that leaves memory in the entry of its death is archived with its key.",
+        "cluster/state/snapshot/writer.py::job_fields",
+        " or keys.of_deleted.get(job.id)",
+        "",
+        ["test_dead_letter_that_leaves_memory_at_once_keeps_its_key_for_a_replay"],
+    ),
 )

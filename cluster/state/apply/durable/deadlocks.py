@@ -18,10 +18,11 @@ from timeball.cluster.state.apply import waits
 from timeball.cluster.state.apply.durable import endings, streams, tables
 from timeball.cluster.state.apply.waits import RULES, WaitKind
 from timeball.cluster.state.indexes.key_holders import key_right
+from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
-from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.definitions import BUFFER_ONE, AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import WAIT_RULES
 from timeball.cluster.state.store import Store
@@ -110,7 +111,12 @@ class _Search:
         self.has_seen_waiter = False
 
     def has_stuck_waits(self, execution: Execution) -> bool:
-        is_waiting = False
+        is_waiting, timetable = False, execution.job.timetable
+        is_buffered = timetable is not None and timetable.overlap == BUFFER_ONE
+        is_ahead = is_buffered and timetables.is_planned(execution, self._store.log_time_ms)
+        if is_ahead and self._follows(WaitKind.OVERLAP) and timetables.waits(execution):
+            # It will wait for its turn, and nothing searches again when it becomes due.
+            return self.is_stuck(timetables.first_in_line(execution.job))
         for kind, other, is_timed in waits.waits_of(self._store, execution):
             if other is None or is_timed or not self._follows(kind):
                 return False

@@ -299,6 +299,14 @@ def test_cycle_that_a_change_of_the_awaited_job_closes_is_noticed(driver, change
     assert (other.job.version, status(holder)) == (2, CheckpointStatus.FAILED)
 
 
+def test_wait_for_a_later_run_that_will_be_buffered_is_a_cycle(driver):
+    first, second = buffered(driver)
+    assert second.due_ms > driver.now_ms
+    wait_for(driver, first, second)
+    driver.suspend(first, "wait")
+    assert status(first) is CheckpointStatus.FAILED
+
+
 def test_cycle_that_a_new_overlap_rule_closes_is_noticed(driver):
     first, second = backfilled(driver)
     job, strict = first.job, first.job.timetable
