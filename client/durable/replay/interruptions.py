@@ -23,6 +23,7 @@ from typing import NamedTuple
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
+from timeball.client.durable.observed.introspection import WatchedDeadline, watch_deadline
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.raised import how_to_run_again
 from timeball.client.durable.record.table import CheckpointTable
@@ -127,7 +128,7 @@ class Interruptions:
         self._has_warned = False
         self.arrived_in_time: set[str] = set()
         """The receives that this run has made after a deadline, for messages from before it."""
-        self._restored: list[HandlerTimer] = []
+        self._restored: dict[HandlerTimer, WatchedDeadline] = {}
         """The timers of libraries whose real deadline is a stored one, and not their own."""
 
     def close(self) -> None:
@@ -258,8 +259,9 @@ class Interruptions:
         self._named[key] += 1
         self.unfound.discard(DEADLINE + timer.name)
         deadline = self._table.stored.get(DEADLINE + timer.name)
-        if deadline is not None:
-            self._restored = [*(x for x in self._restored if x.is_live), timer]
+        if deadline is not None and (watched := watch_deadline(timer.callback)) is not None:
+            self._restored = {x: y for x, y in self._restored.items() if x.is_live}
+            self._restored[timer] = watched
         if timer.name in self._expired:
             self._to_fire[timer] = call
         elif deadline is not None and deadline.remaining_ms:
@@ -270,20 +272,24 @@ class Interruptions:
             self._alarms.append(alarm)
 
     def error_if_moved(self, timer: HandlerTimer) -> CheckpointError | None:
-        """Return the error for a new timer that replaces a restored one, beyond the stored calls.
+        """Check a new timer that replaces a restored one, beyond the stored calls.
 
-        Its time may be computed from the old one, or from any other time that has started over.
+        The old deadline has started over, so a time that is computed from it is wrong. One that is
+        computed from the clock is right, unless the clock was read before the wait.
         """
-        if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
+        moved = [
+            deadline
+            for old, deadline in self._restored.items()
+            if old.callback == timer.callback and old.when != timer.when
+        ]
+        if not moved or any(not (is_internal(x) or x in self.made) for x in self._delivered):
             return None
-        owner = type(getattr(timer.callback, "__self__", None)).__name__
-        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._delivered)
-        if is_replaying or owner not in ("Timeout", "CancelScope"):
-            return None
-        return CheckpointError(
-            "the deadline of a time limit of asyncio or anyio is moved after a suspension, which "
-            f"has restarted that limit's clock. {_USE_STORED}, with one block for each deadline"
-        )
+        what = "the deadline of a time limit of asyncio or anyio is moved after a suspension"
+        remedy = f"{_USE_STORED}, with one block for each deadline"
+        if any(deadline.is_used for deadline in moved):
+            return CheckpointError(f"{what}, which has restarted that limit's clock. {remedy}")
+        self._context.warn(f"{what}. It holds only if it counts from the current time. {remedy}")
+        return None
 
     def warn_if_started_over(self, name: str, timers: Iterable[HandlerTimer]) -> None:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""

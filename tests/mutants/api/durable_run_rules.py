@@ -36,11 +36,11 @@ RULES = (
     ),
     Mutant(
         "moved-deadline-is-accepted",
-        "A library's deadline cannot be moved after a suspension.",
+        "A library's deadline cannot be extended after a suspension.",
         "client/durable/run.py::DurableRun.note_timer",
         "self._decision.fail(error)",
         "pass",
-        ["test_a_deadline_cannot_be_moved_after_a_suspension"],
+        ["test_a_deadline_cannot_be_extended_after_a_suspension"],
     ),
     Mutant(
         "continuation-gets-edited-arguments",

@@ -1,6 +1,8 @@
 """A time limit judges messages by their arrival and ends in time, however its block is replayed."""
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
 import anyio
 import pytest
@@ -102,7 +104,7 @@ async def extended_scope(before, after):
 
 
 @pytest.mark.parametrize("extended", [extended_timeout, extended_scope])
-async def test_a_deadline_cannot_be_moved_after_a_suspension(extended):
+async def test_a_deadline_cannot_be_extended_after_a_suspension(extended):
     async def body(run):
         await extended(lambda: run.sleep("pause", MINUTE), lambda: run.receive("reply"))
 
@@ -119,3 +121,33 @@ async def test_a_deadline_that_is_moved_before_a_suspension_holds(extended):
     async with started(body) as execution:
         await execution.result()
         assert round(execution.elapsed.total_seconds()) == 300
+
+
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+async def test_an_idle_timeout_counts_from_the_last_message(library):
+    async def body(run):
+        lines, now = [], asyncio.get_running_loop().time
+
+        async def listen(move):
+            while True:
+                lines.append(await run.receive("line"))
+                move(now() + 500)
+
+        with suppress(TimeoutError):
+            if library == "asyncio":
+                async with asyncio.timeout(600) as limit:
+                    await listen(limit.reschedule)
+            else:
+                with anyio.fail_after(600) as scope:
+                    await listen(partial(setattr, scope, "deadline"))
+        await run.sleep("replay", HOUR)
+        return lines
+
+    async with started(body) as execution:
+        for line in "abc":
+            await execution.cluster.advance(seconds=400)
+            await execution.send("line", line)
+        assert await execution.result() == ["a", "b", "c"]
+        assert round(execution.elapsed.total_seconds()) == 1_200 + 500 + 3_600
+        [warning] = (await execution.view()).warnings
+    assert "only if it counts from the current time" in warning
