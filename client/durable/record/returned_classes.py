@@ -18,7 +18,7 @@ from typing import Any
 
 from timeball.client.compatibility.import_paths import current_name, stored_module
 from timeball.client.durable.record.checkpoint_values import decode_value, encode_value
-from timeball.client.messages import TYPES_KEY
+from timeball.client.messages import TYPES_KEY, split_result
 from timeball.client.values.annotations import members
 from timeball.client.values.pydantic_models import is_model_class
 from timeball.client.values.value_types import ANY, ValueType, value_type
@@ -41,9 +41,12 @@ def encode_returned(kind: ValueType, value: Any) -> Any:
 
 def decode_returned(kind: ValueType, stored: Any) -> Any:
     """Reverse `encode_returned`. Raises ValueError."""
-    if type(stored) is not dict or stored.get(TYPES_KEY) != _MARK:
+    if split_result(stored)[1] is None or stored[TYPES_KEY] != _MARK:
         return decode_value(kind, stored)
-    value = _decode(stored["value"])
+    try:
+        value = _decode(stored["value"])
+    except (TypeError, NameError) as error:  # a deploy has changed a class
+        raise ValueError(str(error)) from None
     return value if _allows(kind, value) else decode_value(kind, encode_value(kind, value))
 
 
@@ -95,15 +98,21 @@ def _construct(kind: type, fields: dict[str, Any], given: set[str]) -> Any:
     for name, field in kind.model_fields.items():
         if field.is_required() and name not in fields:
             raise ValueError(f"{kind.__name__} has a new required field {name!r}")
+    reserved = {name: fields.pop(name) for name in ("cls", "_fields_set") if name in fields}
     # SDKs override this method with one that expects JSON.
-    return vars(BaseModel)["model_construct"].__func__(kind, given, **fields)
+    model = vars(BaseModel)["model_construct"].__func__(kind, given, **fields)
+    for name, value in reserved.items():  # the names of that method's own parameters
+        (vars(model) if name in kind.model_fields else model.model_extra)[name] = value
+    return model
 
 
 def _find(name: str) -> type:
     """An SDK imports its modules on first use. Stored data never loads a new package or script."""
     module, _, qualname = name.partition(":")
-    if module.partition(".")[0] in sys.modules and ".__" not in module:
+    if (package := module.partition(".")[0]) not in sys.modules:
+        raise ValueError(f"it is a {name}, so import {package} at module level")
+    if ".__" not in module:
         with suppress(ImportError, AttributeError):
             if isinstance(kind := pkgutil.resolve_name(f"{current_name(module)}:{qualname}"), type):
                 return kind
-    raise ValueError(f"no imported package has the class {name}")
+    raise ValueError(f"the class {name} does not exist")

@@ -43,6 +43,14 @@ RULES = (
         ["test_a_deadline_cannot_be_extended_after_a_suspension"],
     ),
     Mutant(
+        "plain-data-names-a-class",
+        "Plain data that a function has returned is never decoded as a stored class.",
+        "client/durable/record/returned_classes.py::decode_returned",
+        "split_result(stored)[1] is None",
+        "type(stored) is not dict or TYPES_KEY not in stored",
+        ["test_plain_data_that_resembles_a_stored_class_stays_plain"],
+    ),
+    Mutant(
         "continuation-gets-edited-arguments",
         "Checkpoints are continued only with the arguments that made them.",
         "cluster/api/endpoints/durable/continuations.py::_may_have_other_arguments",

@@ -75,3 +75,34 @@ def test_a_stored_class_is_refused_by_another_annotation_and_by_older_workers():
         decode_returned(value_type(int), stored)
     with pytest.raises(ValueError, match="classes"):
         decode_value(ANY, stored)
+
+
+def test_plain_data_that_resembles_a_stored_class_stays_plain():
+    stored = encode_returned(ANY, Seat(1))
+    for data in (stored, stored | {"id": 1}, dict(reversed(stored.items()))):
+        assert decode_returned(ANY, encode_returned(ANY, data)) == data
+
+
+class Answer(openai.BaseModel):
+    score: int
+
+
+def test_an_unvalidated_model_may_have_a_field_of_any_name():
+    answer = Answer.construct(score="high", cls="spam")
+    assert decode_returned(ANY, encode_returned(ANY, answer)) == answer
+
+
+@dataclass
+class Unresolved:
+    row: "Row"  # noqa: F821
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [("unloaded:Seat", "import unloaded at module level"), (f"{__name__}:Unresolved", "Row")],
+)
+def test_a_stored_class_that_cannot_be_used_is_a_mismatch(name, message):
+    stored = encode_returned(ANY, Seat(1))
+    stored["value"]["class"] = name
+    with pytest.raises(ValueError, match=message):
+        decode_returned(ANY, stored)
