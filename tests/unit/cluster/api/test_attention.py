@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import Cron, Every, Failure, NewJob, Retry, messages
+from timeball.client import Cron, Every, Failure, NewJob, Retry, Unavailable, messages
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.endpoints import attention as rules
+from timeball.cluster.api.pipeline.forwarder import Forwarder
 
 
 @pytest.fixture
@@ -70,6 +71,26 @@ async def test_the_list_is_bounded(cluster):
     await client.create_many([NewJob(schedule=Cron("0 3 1 1 *"))] * 150)
     await cluster.advance(seconds=31)
     assert (await client.findings()).total == before + 120 + 2  # one cause, and that more are left
+
+
+@virtual
+async def test_a_new_leader_lists_findings_as_soon_as_it_serves(monkeypatch):
+    async def ask_in_memory(_forwarder, url, request):
+        for node in nodes.nodes.values():
+            if node.me.http_url == url:
+                return await node.application.handle(request)
+        raise Unavailable(f"{url}: no response")
+
+    monkeypatch.setattr(Forwarder, "ask", ask_in_memory)
+    nodes = await AuthNodes("abc").start()
+    await nodes.create()
+    await nodes.client().put_job("sync", schedule=Every(10_000))
+    nodes.kill(old := (await nodes.serving()).me.name)
+    for pause_s in (0, 0.01, 1, 10, 60):
+        await asyncio.sleep(pause_s)
+        titles = [one["title"] for one in (await nodes.admin("GET", "/v1/attention"))["findings"]]
+        assert f"Node {old} is unreachable" in titles
+    assert "Queue q is stuck" in titles
 
 
 @virtual
