@@ -7,6 +7,14 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 P = ParamSpec("P")
 T = TypeVar("T")
+KEY_PREFIX_NOTE = "prefix of transaction keys"
+"""In the notes of a context on a test cluster; see `testing.transaction_keys`."""
+
+
+def call_with_key_prefix(prefix: str, handler: Callable[[Any], T], context: Any) -> T:
+    """Call a handler in another process, which does not get the notes of its worker."""
+    context.notes[KEY_PREFIX_NOTE] = prefix
+    return handler(context)
 
 
 class TransactionMethods:

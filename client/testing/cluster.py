@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Self
 from timeball.client.api.base import Environment
 from timeball.client.api.client import Client
 from timeball.client.definitions.times import Duration
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
@@ -24,6 +26,7 @@ from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.replay_check import ReplayChecks
+from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.worker import Worker
@@ -101,6 +104,7 @@ class VirtualCluster:
         self._queues = queues
         self._has_store = temporary_store
         self._replay_checks = ReplayChecks(check_replays)
+        self._transaction_keys = TransactionKeys()
         self._max_freeze_s = patience_s
         self._rng = Random(seed)
         self._changed = asyncio.Event()
@@ -205,7 +209,10 @@ class VirtualCluster:
     def _environment(self) -> Environment:
         """What makes a client's workers run in virtual time."""
         time = self._parts()[0]
-        return Environment(lambda: time.now_ms, 0, time.elsewhere, self._replay_checks.wrap)
+        return Environment(lambda: time.now_ms, 0, time.elsewhere, self._wrap_handler)
+
+    def _wrap_handler(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
+        return self._replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)
 
     @property
     def way(self) -> VirtualNetwork:

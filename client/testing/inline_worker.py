@@ -45,6 +45,7 @@ from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
 from timeball.client.testing.replay_check import ReplayChecks
+from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectStream
 from timeball.client.testing.virtual_time import TimeStood
 from timeball.client.transport.flow import Lane, NoReply, Reply, Send, Steps
@@ -86,6 +87,7 @@ class InlineWorker:
         self.raised: list[BaseException] = []
         """Those that were raised to a caller."""
         self.replay_checks = ReplayChecks(rules.check_replays)
+        self._transaction_keys = TransactionKeys()
         self._node = node
         self._catalog = catalog
         self._rules = rules
@@ -276,7 +278,7 @@ class InlineWorker:
         task = self._catalog.find(context.queue, context.delivery.task)
         assert task is not None, "only jobs with a known task are claimed"
         handler = check_importable(task.handling, f"the task {task.name!r}")
-        handler = self.replay_checks.wrap(handler, context)
+        handler = self.replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)
         middleware = task.app.middleware if task.app else ()
         writer = RunWriter(
             self._write, self._write_blocking, may_block_loop=handler.run_in != "loop"

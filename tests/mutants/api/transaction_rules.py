@@ -10,6 +10,14 @@ CANCELLED = "test_other_branch_waits_for_the_outcome_of_a_cancelled_transaction"
 
 RULES = (
     Mutant(
+        "transaction-finds-the-row-of-another-test",
+        "Test clusters that use one database have different keys.",
+        f"{CALL}._row",
+        "prefix + ",
+        "",
+        ["test_immediate_clusters_that_share_a_database_each_commit"],
+    ),
+    Mutant(
         "transaction-error-is-believed",
         "After an error, the row says whether a transaction has committed.",
         f"{CALL}.create",

@@ -1,5 +1,9 @@
-"""A fault between the commit of a `run.transaction` and its checkpoint."""
+"""A task with a `run.transaction`, and a fault between such a commit and its checkpoint."""
 
+import sqlite3
+from functools import partial
+
+from timeball.client import current_execution, task
 from timeball.client.durable.record.table import CheckpointTable
 
 
@@ -13,3 +17,11 @@ def lose_checkpoint(monkeypatch, name):
         return await write(table, call, *args)
 
     monkeypatch.setattr(CheckpointTable, "write", failing)
+
+
+@task(run_in="process")
+def book_in_process(path: str) -> None:
+    def book(connection) -> None:
+        connection.execute("INSERT INTO ledger VALUES (5)")
+
+    current_execution().sync.transaction("book", partial(sqlite3.connect, path), book)

@@ -30,6 +30,7 @@ from timeball.client.durable.methods.transactions.rows import Row
 from timeball.client.durable.record.calls import Fields, ValueCall, run_in_thread, wait_blocking
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.executors import is_async
+from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
@@ -91,7 +92,8 @@ class TransactionCall(ValueCall):
         return fields
 
     def _row(self) -> Row:
-        key = self._context.start_durable().key_of(self.name)
+        prefix = self._context.notes.get(KEY_PREFIX_NOTE, "")
+        key = prefix + self._context.start_durable().key_of(self.name)
         return Row(self.name, key, self._context.token, self.call_hash)
 
     async def _apply_in_task(self) -> Fields:

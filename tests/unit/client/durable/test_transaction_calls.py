@@ -11,7 +11,7 @@ import pytest
 
 from support import deploy_checks
 from support.tasks.replays import HOUR, MINUTE, result_of, started
-from support.tasks.transactions import lose_checkpoint
+from support.tasks.transactions import book_in_process, lose_checkpoint
 from timeball.client import (
     BlockTimeout,
     CheckpointError,
@@ -24,6 +24,7 @@ from timeball.client import (
     task,
 )
 from timeball.client.fencing import sqlite
+from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
 from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 LATE = Retry(max_attempts=3, initial_ms=HOUR, max_ms=HOUR)
@@ -90,7 +91,8 @@ def test_unknown_outcome_of_a_transaction_cannot_be_caught(connect):
 
 def test_older_lease_cannot_commit_what_a_newer_one_has_declined(connect):
     def body(run):
-        row = f"'{run.start_durable().key_of('book')}', {run.token + 1}, 'failed', 0, NULL, 0"
+        key = run.notes[KEY_PREFIX_NOTE] + run.start_durable().key_of("book")
+        row = f"'{key}', {run.token + 1}, 'failed', 0, NULL, 0"
         query(connect, f"INSERT INTO timeball_transactions VALUES ({row})")
         run.sync.transaction("book", connect, book)
 
@@ -231,3 +233,30 @@ async def test_deploy_check_never_connects_for_a_transaction(connect):
         found = await deploy_checks.findings(client, version(spy, "old", "cut short", "new"))
     assert (connections, query(connect)) == ([], [5])
     assert "the new code calls" in found
+
+
+@pytest.mark.parametrize("run_in", ["thread", "process"])
+async def test_virtual_clusters_that_share_a_database_each_commit(connect, run_in):
+    main = book_in_process if run_in == "process" else task(book_in_process.function)
+    for _ in range(2):
+        async with VirtualCluster(tasks=[main], patience_s=60):
+            await (await main.aenqueue(str(connect.args[0]))).result()
+    assert query(connect) == [5, 5]
+
+
+def test_immediate_clusters_that_share_a_database_each_commit(connect):
+    for _ in range(2):
+        inline(lambda run: run.sync.transaction("book", connect, book), start="2026-01-01T00:00Z")
+    assert query(connect) == [5, 5]
+
+
+def test_swallowed_error_that_has_rolled_back_returns_no_value(connect):
+    def swallows(connection):
+        book(connection)
+        with suppress(sqlite3.IntegrityError):
+            connection.execute("INSERT OR ROLLBACK INTO ledger (rowid) VALUES (1)")
+        return book(connection)
+
+    with pytest.raises(CheckpointError, match="by itself"):
+        inline(lambda run: run.sync.transaction("book", connect, swallows))
+    assert query(connect) == []
