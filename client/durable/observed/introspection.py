@@ -9,7 +9,6 @@ tell, and that answer is the safe one: a run stays in its worker longer, or it g
     has_failed           Has a task ended with an error?
     has_ready_callbacks  Has a loop anything to run now?
     has_other_timers     Could a timer of this loop be a time limit?
-    watch_deadline       Has code computed with the deadline of a library's time limit?
     waits_for_threads    Is a thread only waiting for other threads, or for work from its pool?
     races_threads        Is a thread waiting for whichever future of a pool ends first?
     is_in_finally        Is the calling code of a handler cleaning up?
@@ -123,34 +122,6 @@ def has_other_timers(loop: asyncio.AbstractEventLoop) -> bool:
         return True
     callbacks = (getattr(each, "_callback", None) for each in timers if not each.cancelled())
     return any(not _module_of(each).startswith("timeball.client.durable.") for each in callbacks)
-
-
-class WatchedDeadline(float):
-    """A deadline that records whether a duration was added to it or subtracted from it."""
-
-    is_used = False
-
-    def __add__(self, other: float) -> float:
-        self.is_used = True
-        return float(self) + other
-
-    def __radd__(self, other: float) -> float:
-        return self + other
-
-    def __sub__(self, other: float) -> float:
-        return self + -other
-
-
-def watch_deadline(callback: object) -> WatchedDeadline | None:
-    """Watch the deadline of the limit of asyncio or anyio that has set a timer; None for others."""
-    limit = getattr(callback, "__self__", None)
-    name = {"Timeout": "_when", "CancelScope": "_deadline"}.get(type(limit).__name__)
-    if name is None:
-        return None
-    watched = WatchedDeadline(getattr(limit, name, 0))
-    if hasattr(limit, name):
-        setattr(limit, name, watched)
-    return watched
 
 
 def _is_in_executor(future: Future) -> bool:

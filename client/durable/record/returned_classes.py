@@ -98,10 +98,10 @@ def _construct(kind: type, fields: dict[str, Any], given: set[str]) -> Any:
     for name, field in kind.model_fields.items():
         if field.is_required() and name not in fields:
             raise ValueError(f"{kind.__name__} has a new required field {name!r}")
-    reserved = {name: fields.pop(name) for name in ("cls", "_fields_set") if name in fields}
+    reserved = {"cls": fields.pop("cls")} if "cls" in fields else {}
     # SDKs override this method with one that expects JSON.
     model = vars(BaseModel)["model_construct"].__func__(kind, given, **fields)
-    for name, value in reserved.items():  # the names of that method's own parameters
+    for name, value in reserved.items():  # that method has a parameter of this name
         (vars(model) if name in kind.model_fields else model.model_extra)[name] = value
     return model
 

@@ -23,7 +23,6 @@ from typing import NamedTuple
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
-from timeball.client.durable.observed.introspection import WatchedDeadline, watch_deadline
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.raised import how_to_run_again
 from timeball.client.durable.record.table import CheckpointTable
@@ -42,6 +41,8 @@ from timeball.client.messages.internal_records import (
 _NAMES_PER_VALUE = 50
 _REPLAY_S = 5.0
 _CHECK_S = 0.1
+_CLOCK_SLACK_S = 0.5
+"""How long a busy process may take between reading the clock and setting a timer."""
 _LOST_S = 60.0
 """How long a call waits for a timer that is to cancel it, in a run that may be working."""
 _USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
@@ -128,7 +129,7 @@ class Interruptions:
         self._has_warned = False
         self.arrived_in_time: set[str] = set()
         """The receives that this run has made after a deadline, for messages from before it."""
-        self._restored: dict[HandlerTimer, WatchedDeadline] = {}
+        self._restored: list[HandlerTimer] = []
         """The timers of libraries whose real deadline is a stored one, and not their own."""
 
     def close(self) -> None:
@@ -259,9 +260,8 @@ class Interruptions:
         self._named[key] += 1
         self.unfound.discard(DEADLINE + timer.name)
         deadline = self._table.stored.get(DEADLINE + timer.name)
-        if deadline is not None and (watched := watch_deadline(timer.callback)) is not None:
-            self._restored = {x: y for x, y in self._restored.items() if x.is_live}
-            self._restored[timer] = watched
+        if deadline is not None:
+            self._restored = [*(x for x in self._restored if x.is_live), timer]
         if timer.name in self._expired:
             self._to_fire[timer] = call
         elif deadline is not None and deadline.remaining_ms:
@@ -274,19 +274,19 @@ class Interruptions:
     def error_if_moved(self, timer: HandlerTimer) -> CheckpointError | None:
         """Check a new timer that replaces a restored one, beyond the stored calls.
 
-        The old deadline has started over, so a time that is computed from it is wrong. One that is
-        computed from the clock is right, unless the clock was read before the wait.
+        A limit may begin again, as an idle timeout does. A longer one is refused: its end may be
+        computed from the old one, or from any other time that has started over.
         """
-        moved = [
-            deadline
-            for old, deadline in self._restored.items()
-            if old.callback == timer.callback and old.when != timer.when
-        ]
-        if not moved or any(not (is_internal(x) or x in self.made) for x in self._delivered):
+        old = [x for x in self._restored if x.callback == timer.callback and x.when != timer.when]
+        if not old:
+            return None
+        owner = type(getattr(timer.callback, "__self__", None)).__name__
+        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._delivered)
+        if is_replaying or owner not in ("Timeout", "CancelScope"):
             return None
         what = "the deadline of a time limit of asyncio or anyio is moved after a suspension"
         remedy = f"{_USE_STORED}, with one block for each deadline"
-        if any(deadline.is_used for deadline in moved):
+        if timer.delay_s > old[-1].delay_s + _CLOCK_SLACK_S:
             return CheckpointError(f"{what}, which has restarted that limit's clock. {remedy}")
         self._context.warn(f"{what}. It holds only if it counts from the current time. {remedy}")
         return None
