@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -83,23 +83,25 @@ def parse_changed_options(
     return changed
 
 
-def as_set(tags: Iterable[str]) -> tuple[str, ...]:
+def as_set(tags: Collection[str]) -> tuple[str, ...]:
     """Return the tags sorted and without duplicates."""
-    return tuple(sorted(set(tags)))
+    return tuple(sorted(set(tags))) if tags else ()
 
 
 def weight_of_options(options: definitions.Options | None) -> int:
     """Return an upper estimate of the options' size in the log, in bytes."""
     if options is None:
         return 0
-    texts = (options.concurrency_key, options.task, options.pin, *options.requires, *options.tags)
+    texts = [options.concurrency_key, options.task, options.pin]
+    texts.extend(options.requires + options.tags)
     if options.app:
-        texts = (*texts, options.app)
+        texts.append(options.app)
     if options.debounce is not None:
-        texts = (*texts, options.debounce.key, *options.debounce.per)
+        texts += [options.debounce.key, *options.debounce.per]
     if options.batch is not None:
-        texts = (*texts, options.batch.key, str(options.batch.wait_ms))
-    texts += tuple([f"{use.limit}{use.key}{use.cost}" for use in options.limits])
+        texts += [options.batch.key, str(options.batch.wait_ms)]
+    for use in options.limits:
+        texts.append(f"{use.limit}{use.key}{use.cost}")
     return sum(4 * len(text) + 2 for text in texts)
 
 

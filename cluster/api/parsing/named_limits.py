@@ -46,17 +46,18 @@ def parse_uses(
     call.services.require_level(feature_levels.NAMED_LIMITS, "a named limit")
     costs: dict[LimitKey, int] = {}
     for place, use in enumerate(uses):
-        call.require_limit(use.name, f"{field}[{place}].name")
-        cost = costs[use.name, use.key] = costs.get((use.name, use.key), 0) + use.cost
-        allowance = call.services.state.limits.allowance(use.name, use.key) if must_fit else None
-        if planned and use.name in planned:
-            allowance = _with_overrides(call, use, planned[use.name])
-        max_cost = MAX_COST if allowance is None else allowance.max_cost
+        name, key = use.name, use.key
+        if call.scope is not None:
+            call.require_limit(use.name, f"{field}[{place}].name")
+        cost = costs[name, key] = costs.get((name, key), 0) + use.cost
+        max_cost = call.services.state.limits.max_cost(name, key) if must_fit else MAX_COST
+        if planned and name in planned:
+            max_cost = _with_overrides(call, use, planned[name]).max_cost
         if cost > max_cost:
-            key = f"key {use.key!r} of " if use.key else ""
+            key_of = f"key {key!r} of " if key else ""
             raise InvalidRequest.at(
                 f"{field}[{place}].cost",
-                f"{cost:,} can never fit: {key}limit {use.name!r} allows at most {max_cost:,} at"
+                f"{cost:,} can never fit: {key_of}limit {name!r} allows at most {max_cost:,} at"
                 " once; split the work, or raise the limit",
             )
     return tuple([LimitUse(name, key, cost) for (name, key), cost in sorted(costs.items())])

@@ -181,30 +181,39 @@ class GateTable:
         limits = self._state.limits
         allowed: list[Execution] = []
         planned: dict[LimitKey, tuple[int, int]] = {}
+        free_keys: dict[str, int] = {}
         for execution in executions:
-            uses, waits = limits_of(execution), False
+            uses = limits_of(execution)
             if not uses:
                 allowed.append(execution)
                 continue
-            for use in uses:
-                gate = self.named.get(use.limit, NO_GATES).get(use.key)
-                waits = waits or (gate is not None and gate.waiting > 0)
-            if waits:
+            if self.waiting and self._has_waiters(uses):
                 continue
             for use in uses:
-                gate = self.named.get(use.limit, NO_GATES).get(use.key)
+                limit, key = use.limit, use.key
+                gate = self.named.get(limit, NO_GATES).get(key)
                 bound = (0, 0) if gate is None else (gate.places, gate.cost)
-                places, cost = planned.get((use.limit, use.key), bound)
-                planned[use.limit, use.key] = places + 1, cost + use.cost
+                places, cost = planned.get((limit, key), bound)
+                planned[limit, key] = places + 1, cost + use.cost
+                free = free_keys.get(limit)
+                if free is None:
+                    free = free_keys[limit] = self.free_keys(limit)
                 if (
                     (gate is not None and gate.lanes)
                     or limits.is_bucket(use)
-                    or self.lacks_memory(use, len(planned) - 1)
+                    or (len(planned) > free and self.lacks_memory(use, len(planned) - 1))
                     or limits.obstacle(use, now_ms, places, cost) is not None
                 ):
                     return [one for one in allowed if one.due_ms < execution.due_ms]
             allowed.append(execution)
         return allowed
+
+    def _has_waiters(self, uses: Uses) -> bool:
+        for use in uses:
+            gate = self.named.get(use.limit, NO_GATES).get(use.key)
+            if gate is not None and gate.waiting:
+                return True
+        return False
 
     def bind_ahead(self, executions: Iterable[Execution]) -> None:
         """Count the shares of executions that `ahead` has allowed as bound."""

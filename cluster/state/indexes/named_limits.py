@@ -31,6 +31,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.feature_levels import BOUNDED_LIMITS
 from timeball.cluster.state.schema.named_limits import (
+    MAX_COST,
     Allowance,
     KeyRecord,
     LeaseShare,
@@ -98,6 +99,7 @@ class _Rule:
         self.places = allowance.max_concurrency
         self.rate = allowance.rate_limit
         self.max_cost = 0 if self.rate is None else allowance.max_cost
+        self.is_bucket = self.rate is not None and self.rate.burst > 0
         self.paused = paused
         self.held_until_ms = held_until_ms
 
@@ -154,6 +156,10 @@ class NamedLimits:
     def rate(self, limit: str, key: str) -> RateLimit | None:
         """Return the rate limit of a key, if it has one."""
         return (self._rule(limit, key) or _NO_RULE).rate
+
+    def max_cost(self, limit: str, key: str) -> int:
+        """Return the highest cost that a key's rate can ever allow; `MAX_COST` without one."""
+        return (self._rule(limit, key) or _NO_RULE).max_cost or MAX_COST
 
     def _rule(self, limit: str, key: str) -> _Rule | None:
         rule = self._rules.get(limit)
@@ -241,8 +247,7 @@ class NamedLimits:
 
     def is_bucket(self, use: LimitUse) -> bool:
         """Return whether a key's rate has a burst. A bucket cannot count a start ahead of time."""
-        rate = self.rate(use.limit, use.key)
-        return rate is not None and rate.burst > 0
+        return (self._rule(use.limit, use.key) or _NO_RULE).is_bucket
 
     # The share of the budget.
 
@@ -404,7 +409,9 @@ class NamedLimits:
     def _count_places(self, places: tuple[LimitKey, ...], one: int) -> None:
         for place in places:
             limit, key = place
-            leased = self._leased.setdefault(limit, {})
+            leased = self._leased.get(limit)
+            if leased is None:
+                leased = self._leased[limit] = {}
             add_count(leased, key, one)
             if not leased:
                 del self._leased[limit]
@@ -465,18 +472,18 @@ class NamedLimits:
             heappush(self._checks, (check_ms, keys.limit, key))
             return KeyState(self._epoch, check_ms)
         state = from_stored(stored, self._epoch)
-        self._count_state(keys, key, state, -1)
+        self._count_state(keys, key, state.slots, stored is not state, -1)
         is_shared = state.epoch != self._epoch
         return from_record(state.record(limit, key), self._epoch) if is_shared else state
 
     def _put(self, limit: str, key: str, state: KeyState) -> None:
         keys = self._keys[limit]
-        keys.states[key] = state.stored()
-        self._count_state(keys, key, state, 1)
+        stored = keys.states[key] = state.stored()
+        self._count_state(keys, key, state.slots, stored is not state, 1)
 
-    def _count_state(self, keys: _Keys, key: str, state: KeyState, one: int) -> None:
-        full_size = one * key_bytes(key, state.slots)
-        size = one * compact_key_bytes(key, state.slots) if state.is_packed else full_size
+    def _count_state(self, keys: _Keys, key: str, slots: int, is_packed: bool, one: int) -> None:
+        full_size = one * key_bytes(key, slots)
+        size = one * compact_key_bytes(key, slots) if is_packed else full_size
         keys.size += size
         keys.full_size += full_size
         self._count_keys(size, full_size)

@@ -129,7 +129,7 @@ def are_valid_uses(uses: Uses) -> bool:
             and 0 <= use.cost <= MAX_COST
         ):
             return False
-    return len({(use.limit, use.key) for use in uses}) == len(uses) <= MAX_USES
+    return len(uses) == 1 or len({(use.limit, use.key) for use in uses}) == len(uses) <= MAX_USES
 
 
 def is_valid_allowance(allowance: Allowance) -> bool:
