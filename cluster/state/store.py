@@ -8,8 +8,10 @@ The rules that change them are in `apply`, `archived` and `features`.
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import lru_cache
 from typing import Final
 
+from msgspec.structs import replace
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.audit_log import AuditLog
@@ -400,11 +402,13 @@ class Store:
 
     def share_options(self, options: Options) -> Options:
         """Intern the options of a task's job, unless they probably differ from job to job."""
-        if not options.task or options.concurrency_key or options.expires_ms or options.debounce:
+        if not options.task:
             return options
+        if options.concurrency_key or options.expires_ms or options.debounce:
+            return _with_shared_names(options)
         for use in options.limits:
             if use.key or use.cost != 1:
-                return options
+                return _with_shared_names(options)
         if len(self._options) >= _OPTIONS_SHARED:
             self._options.clear()
         return self._options.setdefault(options, options)
@@ -478,3 +482,16 @@ def is_idle(job: Job) -> bool:
         return executions.state in TERMINAL
     recurrence = job.recurrence
     return recurrence is None or (recurrence.ended and not recurrence.live)
+
+
+def _with_shared_names(options: Options) -> Options:
+    """Intern the names of an app and its task. Decoding gives each job its own copies."""
+    if not options.app:
+        return options
+    task, app = _shared_names(options.task, options.app)
+    return replace(options, task=task, app=app)
+
+
+@lru_cache(maxsize=_OPTIONS_SHARED)
+def _shared_names(task: str, app: str) -> tuple[str, str]:
+    return task, app

@@ -8,6 +8,7 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema import operations as op
 from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.worker_profiles import MAX_PROFILES_PER_QUEUE
+from timeball.cluster.state.store import Store
 
 SEND = frozenset({"send"})
 
@@ -77,3 +78,12 @@ async def test_task_whose_own_name_has_a_suffix_is_not_refused_for_ever(world):
     await world.write(op.DrainVersion("blog@1", True))
     await world.create(NewJob("q", b"\xc0", options=Options(task="send (draining)")))
     assert len(await world.claim(offered=["version:blog@1"], tasks=["send"])) == 1
+
+
+def test_jobs_with_their_own_options_share_the_names_of_their_task_and_app():
+    given = [Options(key, task=b"send".decode(), app=b"blog".decode()) for key in "ab"]
+    assert given[0].app is not given[1].app
+    first, second = map(Store().share_options, given)
+    assert [first, second] == given
+    assert first.task is second.task
+    assert first.app is second.app
