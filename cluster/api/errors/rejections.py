@@ -72,7 +72,7 @@ def create_error(
 ) -> TimeballError:
     """Return the error for a job that was not created.
 
-    `prefix` precedes its field names. `over` is the error to use if its schedule had ended.
+    `prefix` precedes its field names. `over` is the error to use if its time had passed.
     """
     key = f"{prefix}idempotency_key"
     match rejected.status:

@@ -76,7 +76,12 @@ def start_error(call: ApiCall, refusal: Created | Written, parsed: ParsedJob) ->
     """Return the error for a refused `SendOrStart`."""
     if isinstance(refusal, Written):
         return write_error(call.services.state, refusal, parsed.job.queue)
-    return create_error(call.services, refusal, "job.", None)
+    job, expired = parsed.job, None
+    due_ms = job.first_ms or call.services.state.log_time_ms + job.delay_ms
+    if job.options is not None and 0 < job.options.expires_ms <= due_ms:
+        detail = "must be later than the job's due time, or the job would never read the message"
+        expired = InvalidRequest.at("job.expires_at", detail)
+    return create_error(call.services, refusal, "job.", expired)
 
 
 def receipt_id_of(call: ApiCall, body: messages.NewMessage, is_request: bool) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 from contextlib import asynccontextmanager, closing
+from datetime import UTC, datetime
 
 import pytest
 
@@ -211,3 +212,12 @@ def test_outbox_sends_in_order_and_only_if_the_transaction_commits(tmp_path):
         jobs = [gather.using(db).send_or_start("k", "add", n, message_id=str(n)) for n in (1, 2, 1)]
         db.commit()
         assert [job.result() for job in jobs] == [[0, 1, 2]] * 3
+
+
+async def test_job_that_would_expire_at_once_is_refused_for_its_expiry():
+    async with serving():
+        expired = collect.with_options(expires_at=datetime(2001, 1, 1, tzinfo=UTC))
+        with pytest.raises(InvalidRequest, match=r"job\.expires_at: must be later"):
+            await expired.asend_or_start("k", "add", 1)
+        await collect.asend_or_start("k", "add", 1)
+        assert (await expired.asend_or_start("k", "add", 2)).merged
