@@ -608,6 +608,29 @@ class Recorder:
             chosen = [operations.WriteCheckpoints([wait]), *rng.sample(ends, 2), claim]
             self.apply(self.entries[-1][0] + 1, chosen)
 
+    def record_kept_arguments(self) -> None:
+        """Append a run of a schedule that ends with a checkpoint. Retention must not follow it."""
+
+        def append(*chosen: AnyOperation) -> None:
+            self.apply(self.entries[-1][0] + 1, list(chosen))
+
+        append(SetBudget(Budget()), Lead("a", ClusterSettings()))
+        self.now_ms = due_ms = self.machine.log_time_ms + 1_000
+        timetable = Timetable((Every(60_000, due_ms),))
+        append(CreateJobs("", [NewJob("kept", b"\x01", due_ms, timetable=timetable)]))
+        (run,) = self.machine.list_executions(queue="kept", limit=1).items
+        append(
+            AdvanceTimetables(
+                [Advance(run.job.id, run.job.version, due_ms, [due_ms + 60_000], due_ms + 60_000)]
+            )
+        )
+        append(Claim("w0", "", 60_000, [(run.job.id, due_ms)]))
+        hold = run.job.id, due_ms, run.token
+        append(operations.WriteCheckpoints([durable.CheckpointWrite(*hold, "c", value=b"\x02")]))
+        append(Succeed([Success(*hold)]))
+        assert run.job.recurrence is not None
+        assert run.job.recurrence.begun[due_ms].payload == b"\x01"
+
     def record_large_values(self) -> None:
         """Append entries in which one execution fills its table with the largest values."""
         rng, size = self.rng, durable.MAX_VALUE_BYTES
@@ -1191,6 +1214,7 @@ def main() -> None:
     recorder.record_early_claims(30)
     recorder.record_stalled_queues(12)
     recorder.record_audit_log(60)
+    recorder.record_kept_arguments()
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)
