@@ -277,6 +277,10 @@ class StoreCalls(BaseClient):
             raise errors.TooLarge.at(field, f"{detail}; for larger values, {remedy}")
         return None
 
+    async def _has_store(self) -> bool:
+        """Return whether large values go to a store. A handler's process can call this too."""
+        return await self._store_for("value", 0) is not None
+
     async def _check_result(self, size: int) -> None:
         """Raise as the report of this result would. A handler's process can call this too."""
         await self._store_for("result", size)

@@ -81,4 +81,12 @@ RULES = (
         "",
         ["test_deploy_check_never_connects_for_a_transaction"],
     ),
+    Mutant(
+        "transaction-commits-too-large-a-value",
+        "A value that cannot be stored is rolled back.",
+        "client/durable/methods/transactions/sizes.py::check_room",
+        "not await has_store()",
+        "False",
+        ["test_value_that_cannot_be_stored_is_rolled_back"],
+    ),
 )

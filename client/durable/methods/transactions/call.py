@@ -27,6 +27,7 @@ from timeball.client.durable.methods.transactions.databases import (
     sqlstate_of,
 )
 from timeball.client.durable.methods.transactions.rows import Row
+from timeball.client.durable.methods.transactions.sizes import check_room
 from timeball.client.durable.record.calls import Fields, ValueCall, run_in_thread, wait_blocking
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.executors import is_async
@@ -114,10 +115,15 @@ class TransactionCall(ValueCall):
         if (fields := await row.take(transaction, "open")) is None:
             self._raise_if_stopped()
             fields = self._encode(await self._call_function(transaction.connection))
+            await check_room(self._context, self.name, fields["value"], self._has_store)
             await row.finish(transaction, fields)
             self._raise_if_stopped()
         self._is_committing = True
         return fields
+
+    async def _has_store(self) -> bool:
+        ask = self._context.sync_client._has_store
+        return bool(await run_in_thread(ask, Future()) if self._is_async else ask())
 
     def _raise_if_stopped(self) -> None:
         self._context.raise_if_cancelled()

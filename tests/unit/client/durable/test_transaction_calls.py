@@ -23,6 +23,7 @@ from timeball.client import (
     current_execution,
     task,
 )
+from timeball.client.api.stored_values import StoreCalls
 from timeball.client.fencing import sqlite
 from timeball.client.handlers.transaction_methods import KEY_PREFIX_NOTE
 from timeball.client.testing import ImmediateCluster, VirtualCluster
@@ -260,3 +261,35 @@ def test_swallowed_error_that_has_rolled_back_returns_no_value(connect):
     with pytest.raises(CheckpointError, match="by itself"):
         inline(lambda run: run.sync.transaction("book", connect, swallows))
     assert query(connect) == []
+
+
+def book_with_receipt(connection, size) -> bytes:
+    return bytes(book(connection, size))
+
+
+@pytest.fixture
+def no_store(monkeypatch):
+    async def find_store(*_):
+        return None
+
+    monkeypatch.setattr(StoreCalls, "_find_store", find_store)
+
+
+@pytest.mark.usefixtures("no_store")
+@pytest.mark.parametrize(("size", "fitting"), [(1_100_000, 0), (1_000_000, 16)])
+def test_value_that_cannot_be_stored_is_rolled_back(connect, size, fitting):
+    def body(run):
+        for _ in range(fitting + 1):
+            run.sync.transaction("book", connect, book_with_receipt, size)
+
+    with pytest.raises(CheckpointError) as raised:
+        inline(body)
+    assert len(query(connect)) == fitting
+    assert "rolled back" in str(raised.value)
+
+
+async def test_large_value_commits_if_there_is_an_object_store(connect):
+    async def body(run):
+        return len(await run.transaction("book", connect, book_with_receipt, 17_000_000))
+
+    assert [await result_of(body)] == query(connect) == [17_000_000]

@@ -1,0 +1,53 @@
+"""Decides before a commit whether the execution has room for the transaction's value."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from timeball.client import messages
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.store.objects import HOW_TO_SET
+from timeball.client.transport.flow import encode_request
+
+_REFERENCE_BYTES = 128
+"""An upper bound for what the cluster holds of a value in the object store."""
+
+
+async def check_room(
+    context: ExecutionContext, name: str, value: object, has_store: Callable[[], Awaitable[bool]]
+) -> None:
+    """Raise `CheckpointError` for a value that would be refused. Few cases need `has_store`."""
+    stored = context.start_durable().stored
+    known: dict[str, int] = context.notes.setdefault(__name__, {})
+    checkpoints = [each for each in list(stored.values()) if each.status != "pending"]
+    known |= {x.name: len(encode_request(x.value)) for x in checkpoints if x.name not in known}
+    size = len(encode_request(value))
+    sizes = [size, *(known[each.name] for each in checkpoints)]
+    room = messages.MAX_CHECKPOINT_BYTES - 2 * len("".join([name, *stored]).encode())
+    if len(stored) >= messages.MAX_CHECKPOINTS:
+        reason = f"the execution has {len(stored):,} checkpoints; call `restart` in a long loop"
+    elif size <= messages.MAX_PAYLOAD_BYTES and sum(sizes) <= room:
+        return
+    elif not await has_store():
+        reason = (
+            "the cluster holds 1 MiB per value and 16 MiB per execution; return an id instead of "
+            f"large data, or {HOW_TO_SET}"
+        )
+    elif _fits_with_store(sizes, room):
+        return
+    else:
+        reason = "it exceeds the execution's limits; return an id instead of large data"
+    raise CheckpointError(
+        f"transaction {name!r} was rolled back, because its value of {size:,} bytes cannot be "
+        f"stored: {reason}"
+    )
+
+
+def _fits_with_store(sizes: list[int], room: int) -> bool:
+    moved = [size for size in sizes if size > messages.SMALL_VALUE_BYTES]
+    return (
+        max(sizes) <= messages.MAX_STORED_BYTES
+        and sum(moved) <= messages.MAX_LOADED_BYTES
+        and sum(sizes) - sum(moved) + len(moved) * _REFERENCE_BYTES <= room
+    )
