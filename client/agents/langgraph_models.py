@@ -23,7 +23,7 @@ from pydantic import BaseModel
 from timeball.client.agents import calls, retries, runs
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
-from timeball.client.agents.questions import ModelCall, Question, signature
+from timeball.client.agents.questions import ModelCall, Question, signature, tool_call
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import NonRetryable, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
@@ -247,11 +247,14 @@ def _question_of(prompt: Any, options: dict[str, Any], model: str) -> Question:
     if isinstance(output, dict):
         output = {"name": "", "parameters": output.get("json_schema", {}).get("schema")}
     last = history[-1] if history else None
+    replies = [each for each in history if isinstance(each, messages.AIMessage)]
     return Question(
         instructions=texts_of(messages.SystemMessage),
         sources=[*current_place().sources, *texts_of(messages.SystemMessage, start=1)],
         length=len(history),
         prompt=texts_of(messages.HumanMessage, messages.ChatMessage),
+        replies=[str(each.text) for each in replies]
+        + [tool_call(call["name"], call["args"]) for each in replies for call in each.tool_calls],
         output=[signature("", each.get("parameters")) for each in _functions_of([output])],
         # Optional parameters count too, because they are in the name of a tool's checkpoint.
         tools={

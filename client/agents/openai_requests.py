@@ -8,7 +8,7 @@ from typing import Any
 
 import agents
 
-from timeball.client.agents.questions import Question, signature
+from timeball.client.agents.questions import Question, signature, tool_call
 
 PARAMETERS = (
     "system_instructions",
@@ -30,15 +30,19 @@ def question_of(given: dict[str, Any], model: str, source: object) -> Question:
     tools = {x.name: getattr(x, "params_json_schema", None) for x in given["tools"]}
     tools |= {x.tool_name: x.input_json_schema for x in given["handoffs"]}
     is_text = schema is None or schema.is_plain_text()
+    called = [item for item in items if item.get("type") == "function_call"]
+    summary, _ = agents.get_conversation_history_wrappers()  # of a handoff; it quotes tool results
     return Question(
         instructions=[given["system_instructions"] or "", *fixed],
         sources=[source, *fixed],
         length=len(items),
         prompt=list(_texts_of(items, "user")),
+        replies=[text for text in _texts_of(items, "assistant") if summary not in text]
+        + [tool_call(item["name"], item.get("arguments")) for item in called],
         output=[] if is_text else [signature("", schema.json_schema())],
         tools={name: signature(name, each) for name, each in tools.items()},
         model=model,
-        called={item["name"] for item in items if item.get("type") == "function_call"},
+        called={item["name"] for item in called},
     )
 
 

@@ -190,7 +190,8 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
             return await handler()
         outer = _AGENT_RUN.set(_AgentRun(ctx.usage))
         try:
-            with runs.agent_scope(run, self.name, ctx.deps) as agent, durable_exec.replay_scope():
+            scope = runs.agent_scope(run, self.name, ctx.deps, in_helper_task=True)
+            with scope as agent, durable_exec.replay_scope():
                 await runs.check_prompt(run, _text_of(ctx.prompt), agent.is_repeat)
                 result = await super().wrap_run(ctx, handler=handler)
                 agent.finish()

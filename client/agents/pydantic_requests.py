@@ -12,7 +12,7 @@ from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 
-from timeball.client.agents.questions import Question, signature
+from timeball.client.agents.questions import Question, signature, tool_call
 
 
 class WholeRequest:
@@ -36,6 +36,8 @@ def question_of(request: durable_exec.ModelRequestParams, model: str) -> Questio
         sources=_sources_of(request, [x.content for x in system]),
         length=len(history),
         prompt=[y for x in parts if isinstance(x, messages.UserPromptPart) for y in _texts_of(x)],
+        replies=[x.content for x in parts if isinstance(x, messages.TextPart)]
+        + [tool_call(x.tool_name, x.args) for x in parts if isinstance(x, messages.ToolCallPart)],
         output=[signature("", schema) for schema in schemas],
         tools={x.name: signature(x.name, x.parameters_json_schema) for x in given.function_tools},
         model=model,

@@ -22,6 +22,7 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+>")
 _DIFFERENCES = {
     "instructions": "other instructions",
     "prompt": "another prompt",
+    "replies": "other assistant messages",
     "output": "another output type",
     "model": "another model",
     "is_correction": "another verdict on the previous answer",
@@ -37,6 +38,13 @@ def signature(name: str, schema: Mapping[str, Any] | None, part: str = "required
     return ascii([name, *sorted((schema or {}).get(part) or ())])
 
 
+def tool_call(name: str, arguments: str | Mapping[str, Any] | None) -> str:
+    """Describe a call without the lists and objects that its tool may have changed in place."""
+    if not isinstance(arguments, Mapping):
+        return f"{name} {arguments}"
+    return f"{name} {sorted(x for x in arguments.items() if isinstance(x[1], str | int | float))}"
+
+
 @dataclass(kw_only=True)
 class Question:
     """A request to a model, in terms that all frameworks share.
@@ -44,6 +52,7 @@ class Question:
     Attributes:
         sources: The texts and functions from which the agent builds its instructions.
         prompt: What the user has said, in the whole conversation.
+        replies: What the assistant has said, and each `tool_call` that it has made.
         length: The number of messages in the conversation.
         output: The `signature` of each output type.
         tools: The `signature` of each tool, by its name.
@@ -55,6 +64,7 @@ class Question:
     instructions: Sequence[str]
     sources: Sequence[object]
     prompt: Sequence[str]
+    replies: Sequence[str]
     length: int
     output: Collection[str]
     tools: Mapping[str, str]
@@ -78,8 +88,9 @@ class ModelCall:
             "instructions": _without_times(question.instructions),
             "sources": digest_of_sources(question.sources),
             "prompt": _without_times(question.prompt),
+            "replies": _without_times([*filter(None, question.replies)]),
             "length": question.length,
-            "exact": _digest(*question.instructions, *question.prompt),
+            "exact": _digest(*question.instructions, *question.prompt, *question.replies),
             "output": calls.digest(*sorted(question.output)),
             "model": "" if agent and agent.is_named else _digest(question.model),
             "is_correction": question.is_correction,

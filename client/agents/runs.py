@@ -20,7 +20,12 @@ from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.messages import Checkpoint, digest_of, split_result
-from timeball.client.messages.internal_records import AGENT_ENDED, GRAPH_NODES, is_internal
+from timeball.client.messages.internal_records import (
+    ADDED_CALLS,
+    AGENT_ENDED,
+    GRAPH_NODES,
+    is_internal,
+)
 
 _DEFAULT_NAMES = ("agent", "LangGraph")
 _MODEL_CALL = re.compile(r"(?P<node>[^/]+/)?model( \d+)?")
@@ -96,6 +101,15 @@ class AgentRun(ScopeRecord):
         end = self._durable.stored.get(self._end)
         self._has_ended = end is not None and end.value == _count_answers(self._earlier)
         self._has_other_nodes = False
+        self._note_added_calls()
+
+    def _note_added_calls(self) -> None:
+        """Calls that were added with this run are stored, but do not show how far the task was."""
+        record = ADDED_CALLS + digest_of(self.name)
+        stored = self._durable.stored.get(record)
+        self._added = {*self._durable.agent_runs.added_calls, *(stored.value if stored else ())}
+        if self._added and self._displaced_call():
+            self._durable.add_fact(record, sorted(self._added))
 
     @cached_property
     def questions_of_other_runs(self) -> list[dict[str, Any]]:
@@ -134,28 +148,33 @@ class AgentRun(ScopeRecord):
         name, whose tools would run again. A task that has come past that place in any branch is not
         refused. An agent inside another is compared only with the calls of its tool or node.
         """
+        if displaced := self._displaced_call():
+            verb = "run" if displaced.kind == "value" else "waited for"
+            other = f"{verb} {displaced.name.removesuffix('/prompt')!r}"
+            remedy = "If it is only added, you can also run it inside `with run.unchecked():`"
+            refuse(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
+
+    def _displaced_call(self) -> Checkpoint | None:
         if _count_answers(self._earlier):
-            return
+            return None
         made, around = self._durable.made, f"{self.name.rpartition('/')[0]}/" if self._outer else ""
         stored = [
             each
             for each in list(self._durable.stored.values())
-            if each.name.startswith(around) and not is_internal(each.name)
+            if each.name.startswith(around)
+            and not (is_internal(each.name) or each.name in self._added)
         ]
         others = list(dropwhile(lambda x: x.name.startswith(self._prefix), reversed(stored)))
         ahead = list(takewhile(lambda x: x.name not in made, others))[::-1]
         if len(ahead) < len(others) and others[len(ahead)].name.startswith(self._prefix):
-            return  # it had begun before them, in another branch
+            return None  # it had begun before them, in another branch
         ahead = list(dropwhile(lambda x: not _is_run_or_receive(x), ahead))
         if all(x.kind == "value" for x in ahead):
-            return
+            return None
         waits = (x for x in others if x.kind != "value" and x.name in made)
         begun_ms = ahead[0].created_ms or ahead[0].end_ms
-        if all(x.status != "pending" and x.end_ms <= begun_ms for x in waits):
-            verb = "run" if ahead[0].kind == "value" else "waited for"
-            other = f"{verb} {ahead[0].name.removesuffix('/prompt')!r}"
-            remedy = "If it is only added, you can also run it inside `with run.unchecked():`"
-            refuse(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
+        is_next = all(x.status != "pending" and x.end_ms <= begun_ms for x in waits)
+        return ahead[0] if is_next else None
 
     def check_new_correction(self) -> None:
         """Call this before a model is really asked to correct its answer."""
@@ -185,6 +204,7 @@ class AgentRun(ScopeRecord):
             refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
         if answers := _count_answers(self._inside(self._durable.stored)):
             self._durable.add_fact(self._end, answers)
+        self._durable.agent_runs.finish(self.name)
 
 
 def _is_run_or_receive(stored: Checkpoint) -> bool:
@@ -203,12 +223,17 @@ def current_agent() -> AgentRun | None:
 
 @contextmanager
 def agent_scope(
-    run: ExecutionContext, name: str, state: object = None, passive: bool = True
+    run: ExecutionContext,
+    name: str,
+    state: object = None,
+    passive: bool = True,
+    in_helper_task: bool = False,
 ) -> Iterator[AgentRun]:
     """Open the scope of one run of an agent. `state` is its `deps` or `context`."""
     numbered = run.next_name(calls.label(name))
     with run.scope(numbered, passive=passive), lost_state.shared(state):
         outer = _CURRENT.set(agent := AgentRun(run, name, numbered != calls.label(name)))
+        run.start_durable().agent_runs.begin(agent.name, in_helper_task)
         try:
             yield agent
         finally:

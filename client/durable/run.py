@@ -33,6 +33,7 @@ from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.raised import Raised
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter, writer_over
+from timeball.client.durable.replay.agent_runs import AgentRuns
 from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.time_limits import TimeLimit
 from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
@@ -137,6 +138,11 @@ class DurableRun:
     def acquisitions(self) -> Acquisitions:
         """The calls that use named limits."""
         return self._call_runner.acquisitions
+
+    @property
+    def agent_runs(self) -> AgentRuns:
+        """The agents that the handler has run."""
+        return self._call_runner.agent_runs
 
     def patched(self, name: str, blocking: bool) -> Any:
         """Return whether the run takes a patch with `blocking`, and else a coroutine."""

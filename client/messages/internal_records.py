@@ -37,6 +37,8 @@ SKIP = "$skip-"  # listens for an operator's request to skip a message
 REJECTED = "$rejected-"  # the rejection of a request of the wrong type
 AGENT_ENDED = "$answered-"  # a run of an agent has ended, with this many answers
 GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has begun
+AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
+ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
 KEPT = "$kept-"  # a reply from before the last restart
 
 # Names of writes and calls that create no record.

@@ -49,6 +49,7 @@ from timeball.client.durable.record.raised import (
 )
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.replay.agent_runs import AgentRuns
 from timeball.client.durable.replay.cleanup import CleanupPoint
 from timeball.client.durable.replay.interruptions import Interruptions
 from timeball.client.durable.replay.time_limits import Expired, TimeLimits
@@ -97,6 +98,7 @@ class CallRunner:
         self.raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
         self._changes = CodeChanges(self._context, self._table)
+        self.agent_runs = AgentRuns(self._context, self._table)
         self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
@@ -129,6 +131,7 @@ class CallRunner:
                 call.name = surplus or self._names.number(call, branch, self._has_stored_end)
                 self.time_limits.made.add(call.name)
                 self._changes.note_call(call, inputs)
+                self.agent_runs.note_call(call, branch)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
         if self.on_call is not None:
@@ -163,6 +166,7 @@ class CallRunner:
         if isinstance(call, TransactionCall) and self._may_run(call):
             finish = self.transactions.guard(call, finish, blocking)
         await finish
+        self.agent_runs.note_outcome(call.name)
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
             await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)

@@ -144,4 +144,28 @@ RULES = (
         "False and",
         ["test_a_new_node_does_not_get_the_old_approval"],
     ),
+    Mutant(
+        "approval-outlives-its-agent",
+        "A stored receive needs the agents that preceded it.",
+        "client/durable/replay/agent_runs.py::AgentRuns._note_receive",
+        "key not in self._begun",
+        "False",
+        ["test_an_approval_is_not_used_without_a_removed_agent"],
+    ),
+    Mutant(
+        "approval-follows-a-newer-agent",
+        "A stored receive follows no agent that began after it.",
+        "client/durable/replay/agent_runs.py::AgentRuns._note_receive",
+        "self._is_newer(key, name)",
+        "False",
+        ["test_an_added_agent_that_has_run_does_not_get_the_approval"],
+    ),
+    Mutant(
+        "retry-forgets-added-calls",
+        "A new checkpoint does not hide a new agent from a retry.",
+        "client/agents/runs.py::AgentRun._note_added_calls",
+        "self._added and",
+        "False and",
+        ["test_a_new_checkpoint_does_not_hide_a_new_agent"],
+    ),
 )

@@ -10,7 +10,7 @@ import pytest
 from langchain.chat_models.base import _ConfigurableModel, init_chat_model
 from langchain_core.language_models import FakeListChatModel
 from langgraph.graph import START, MessagesState, StateGraph
-from pydantic_ai import Agent, ImageUrl
+from pydantic_ai import Agent, ImageUrl, ModelResponse, TextPart
 
 from support.agents import langgraph_shop, pydantic_ai_shop
 from support.agents.frameworks import FRAMEWORKS, openai_agents, pydantic_ai
@@ -225,3 +225,21 @@ def test_a_run_whose_answer_an_added_run_has_taken_is_a_mismatch(jobs, model):
     customers.insert(0, "Bob")
     jobs.cluster.run_until_idle()
     assert (jobs.job.state(), len(model.requests)) == ("dead", 1)
+
+
+@pytest.mark.parametrize(("later", "result"), [("AZ 1?", "succeeded"), ("AZ 2?", "assistant")])
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents", "langgraph"])
+def test_assistant_messages_are_part_of_a_question(jobs, model, framework, later, result):
+    def ask():
+        history = [{"role": "assistant", "content": offer}, {"role": "user", "content": "Yes."}]
+        if framework == "openai_agents":
+            return openai_agents(model.url)(history)
+        if framework == "langgraph":
+            return durable(langgraph_shop.model_at(model.url)).ainvoke(history)
+        agent = Agent(pydantic_ai_shop.model_at(model.url), capabilities=[Durable()])
+        return agent.run("Yes.", message_history=[ModelResponse([TextPart(offer)])])
+
+    offer = "AZ 1?"
+    wait_after(jobs, model, ask)
+    offer = later
+    assert result in replay(jobs, model)

@@ -1,0 +1,135 @@
+"""Keeps a stored receive behind the same runs of agents, whose result its message may approve.
+
+    $after-…   [receive, the runs that had ended in its branch, all that had ended]
+
+The last item is None if other branches were running. Each run is listed until one such receive has
+its outcome. A branch may lag in a replay, so its runs are missed only once it has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.durable.observed.branches import current_branch, is_alone, lineage
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import UNCHECKED
+from timeball.client.handlers.exits import ORIGINS, TICKS
+from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
+from timeball.client.messages import digest_of
+from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
+from timeball.client.transport.scopes import current_loop
+
+
+@dataclass(slots=True)
+class _Run:
+    branch: object
+    thread: threading.Thread
+    is_checked: bool
+    end_tick: int | None = None
+
+
+class AgentRuns:
+    """The runs of agents in one call of a handler, by the names of their scopes."""
+
+    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+        self._context = context
+        self._table = table
+        self._begun: set[str] = set()
+        self._recent: dict[str, _Run] = {}
+        """The runs that no finished receive has listed."""
+        self._listed: dict[str, list[str]] = {}
+        self._facts: dict[str, list[Any]] = {}
+        """By receive. The latest counts, since a dead letter may be replayed from its receive."""
+        self._unreached: set[str] = set()
+        for name, stored in table.stored.items():
+            if stored.kind == "receive" and not is_internal(name):
+                self._unreached.add(name)
+            elif name.startswith(AFTER_AGENTS):
+                self._facts[stored.value[0]] = stored.value[1:]
+        self.added_calls: list[str] = []
+        """The new checkpoints that the only branch has made before it reached a stored receive."""
+
+    def begin(self, name: str, in_helper_task: bool) -> None:
+        """Record the start of a run. The parent of a framework's helper task is the caller."""
+        branch = current_branch(current_loop() is None)
+        if in_helper_task and isinstance(branch, asyncio.Task) and (origin := ORIGINS.get(branch)):
+            branch = origin.parent()
+        self._begun.add(name)
+        self._recent[name] = _Run(branch, threading.current_thread(), not UNCHECKED.get())
+
+    def finish(self, name: str) -> None:
+        """Record that a run has its result. It then stands for the runs inside it."""
+        if run := self._recent.get(name):
+            run.end_tick = next(TICKS)
+        for other in list(self._recent):
+            if other.startswith(f"{name}/"):
+                self._recent.pop(other, None)
+
+    def note_call(self, call: DurableCall, branch: object) -> None:
+        """Record that a branch makes a call. Raises `CheckpointMismatch`."""
+        if call.kind == "receive":
+            self._unreached.discard(call.name)
+            if self._recent or call.name in self._facts:
+                self._note_receive(call.name, branch)
+        elif self._unreached and call.kind == "value":
+            if call.name not in self._table.stored and self._is_only(branch):
+                self.added_calls.append(call.name)
+
+    def note_outcome(self, name: str) -> None:
+        """Record that the task sees the outcome of a call."""
+        for run in self._listed.pop(name, ()):
+            self._recent.pop(run, None)
+
+    def _note_receive(self, name: str, branch: object) -> None:
+        ended = {key: run for key, run in self._recent.copy().items() if run.end_tick is not None}
+        own = [key for key, run in ended.items() if self._precedes(run, branch)]
+        every = list(ended) if is_alone(branch) else None
+        # A run of a parent task also precedes the receives of its other children.
+        self._listed[name] = every or [
+            x for x in own if branch in (ended[x].branch, ended[x].thread)
+        ]
+        if name not in self._table.stored:
+            if (own or every or name in self._facts) and self._facts.get(name) != [own, every]:
+                fact = f"{AFTER_AGENTS}{self._context.token}-{digest_of(name)}"
+                self._table.add_value_fact(fact, [name, own, every])
+        elif not (UNCHECKED.get() or self._context.cleaning_up):
+            earlier_own, earlier_every = self._facts.get(name, ([], None))
+            for key in earlier_own if every is None else earlier_every or earlier_own:
+                if key not in self._begun:
+                    raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
+            for key in own if earlier_every is None else ended:
+                if key not in earlier_own and ended[key].is_checked and self._is_newer(key, name):
+                    raise _mismatch(name, f"before the agent {key!r}, which this code runs first")
+
+    def _precedes(self, run: _Run, branch: object) -> bool:
+        """Whether a run ends before this point of a branch, whatever the timing."""
+        if not isinstance(branch, asyncio.Task):
+            return branch is run.thread is HANDLER_THREADS.get(self._context)
+        origins = filter(None, map(ORIGINS.get, lineage(branch)))
+        return branch is run.branch or any(
+            each.parent() is run.branch and each.tick > (run.end_tick or 0) for each in origins
+        )
+
+    def _is_only(self, branch: object) -> bool:
+        if branch is HANDLER_THREADS.get(self._context):
+            return not any(thread.is_alive() for thread in threads_of(self._context))
+        return is_alone(branch)
+
+    def _is_newer(self, run: str, receive: str) -> bool:
+        prompt, names = f"{run}/prompt", list(self._table.stored)
+        return prompt in takewhile(lambda name: name != receive, reversed(names))
+
+
+def _mismatch(receive: str, when: str) -> CheckpointMismatch:
+    return CheckpointMismatch(
+        f"the task began to wait for {receive!r} {when}, so the message may be about another "
+        "result. Keep the old code for runs in flight with run.patched or a pinned task. If the "
+        "message does not depend on that agent, receive it inside `with run.unchecked():`"
+    )
