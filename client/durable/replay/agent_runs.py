@@ -78,9 +78,9 @@ class AgentRuns:
             self._unreached.discard(call.name)
             if self._recent or call.name in self._facts:
                 self._note_receive(call.name, branch)
-        elif self._unreached and call.kind == "value":
-            if call.name not in self._table.stored and self._is_only(branch):
-                self.added_calls.append(call.name)
+        is_early = self._unreached and call.kind == "value" and call.name not in self._table.stored
+        if is_early and self._is_only(branch):
+            self.added_calls.append(call.name)
 
     def note_outcome(self, name: str) -> None:
         """Record that the task sees the outcome of a call."""
