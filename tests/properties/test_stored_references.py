@@ -36,7 +36,7 @@ from timeball.cluster.state.snapshot import writer
 pytestmark = pytest.mark.slow
 
 PIECE_BYTES = len(STORED_MARK) + STORED_PREFIX_BYTES + 3
-PACKED_NUMBERS = fields(RememberedClaim="_numbers", RememberedRequest="_numbers")
+PACKED_NUMBERS = fields(RememberedClaim="_numbers", RememberedRequest="_numbers", _Keys="states")
 
 
 @functools.cache
