@@ -91,12 +91,18 @@ class ScopeRecord:
 class AgentRun(ScopeRecord):
     """A run in a task. `is_repeat` says that the task has run an agent of this name before."""
 
-    def __init__(self, run: ExecutionContext, name: str, is_repeat: bool) -> None:
+    def __init__(
+        self, run: ExecutionContext, name: str, is_repeat: bool, in_helper_task: bool
+    ) -> None:
         super().__init__(run)
         self.is_repeat, self.is_named = is_repeat, name not in _DEFAULT_NAMES
         self.is_unrecorded = False
         """Whether the latest answer is from a release that stored no question and no end."""
         self._outer = current_agent()
+        self._around = f"{self.name.rpartition('/')[0]}/" if self._outer else ""
+        self._is_in_sequence = self._durable.agent_runs.begin(
+            self.name, self._around, in_helper_task
+        )
         self._end = AGENT_ENDED + digest_of(self.name)
         end = self._durable.stored.get(self._end)
         self._has_ended = end is not None and end.value == _count_answers(self._earlier)
@@ -147,6 +153,7 @@ class AgentRun(ScopeRecord):
         Its result would get the approval of another result. It may also be that agent with a new
         name, whose tools would run again. A task that has come past that place in any branch is not
         refused. An agent inside another is compared only with the calls of its tool or node.
+        If another branch may still make those calls, only the receive can tell (`AgentRuns`).
         """
         if displaced := self._displaced_call():
             verb = "run" if displaced.kind == "value" else "waited for"
@@ -155,13 +162,13 @@ class AgentRun(ScopeRecord):
             refuse(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
 
     def _displaced_call(self) -> Checkpoint | None:
-        if _count_answers(self._earlier):
+        if _count_answers(self._earlier) or not self._is_in_sequence:
             return None
-        made, around = self._durable.made, f"{self.name.rpartition('/')[0]}/" if self._outer else ""
+        made = self._durable.made
         stored = [
             each
             for each in list(self._durable.stored.values())
-            if each.name.startswith(around)
+            if each.name.startswith(self._around)
             and not (is_internal(each.name) or each.name in self._added)
         ]
         others = list(dropwhile(lambda x: x.name.startswith(self._prefix), reversed(stored)))
@@ -232,8 +239,8 @@ def agent_scope(
     """Open the scope of one run of an agent. `state` is its `deps` or `context`."""
     numbered = run.next_name(calls.label(name))
     with run.scope(numbered, passive=passive), lost_state.shared(state):
-        outer = _CURRENT.set(agent := AgentRun(run, name, numbered != calls.label(name)))
-        run.start_durable().agent_runs.begin(agent.name, in_helper_task)
+        agent = AgentRun(run, name, numbered != calls.label(name), in_helper_task)
+        outer = _CURRENT.set(agent)
         try:
             yield agent
         finally:

@@ -1,26 +1,29 @@
 """Keeps a stored receive behind the same runs of agents, whose result its message may approve.
 
-    $after-…   [receive, the runs that had ended in its branch, all that had ended]
+    $after-…   [receive, the runs that had ended in its branch, all that had ended, is main]
 
-The last item is None if other branches were running. Each run is listed until one such receive has
-its outcome. A branch may lag in a replay, so its runs are missed only once it has ended.
+The third item is None if other branches were running. The last says whether the receive was made in
+the handler's own task or thread. Each run is listed until one such receive has its outcome.
+A branch may lag in a replay, so its runs are missed only once it has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Any
 
 from timeball.client.durable.errors import CheckpointMismatch
-from timeball.client.durable.observed.branches import current_branch, is_alone, lineage
+from timeball.client.durable.observed.branches import current_branch, family_of, is_alone, lineage
+from timeball.client.durable.observed.introspection import is_waiting_for
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
-from timeball.client.handlers.exits import ORIGINS, TICKS
+from timeball.client.handlers.exits import ORIGINS, TICKS, is_observed
 from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
@@ -33,6 +36,8 @@ class _Run:
     thread: threading.Thread
     is_checked: bool
     end_tick: int | None = None
+    waiting: Sequence[object] = ()
+    """The branches that were waiting for it when it ended."""
 
 
 class AgentRuns:
@@ -56,18 +61,31 @@ class AgentRuns:
         self.added_calls: list[str] = []
         """The new checkpoints that the only branch has made before it reached a stored receive."""
 
-    def begin(self, name: str, in_helper_task: bool) -> None:
-        """Record the start of a run. The parent of a framework's helper task is the caller."""
+    def begin(self, name: str, around: str, in_helper_task: bool) -> bool:
+        """Record the start of a run. The parent of a framework's helper task is the caller.
+
+        Return False if the stored calls with the prefix `around` may belong to a branch that lags.
+        """
         branch = current_branch(current_loop() is None)
         if in_helper_task and isinstance(branch, asyncio.Task) and (origin := ORIGINS.get(branch)):
             branch = origin.parent()
         self._begun.add(name)
         self._recent[name] = _Run(branch, threading.current_thread(), not UNCHECKED.get())
+        is_main_behind = any(self._facts[x][2] for x in self._unreached & self._facts.keys())
+        if not isinstance(branch, asyncio.Task):
+            return True
+        if not is_observed(branch.get_loop()):
+            own_tasks = 3 if in_helper_task else 1  # a second helper waits for the first to begin
+            return is_main_behind or len(asyncio.all_tasks()) <= own_tasks
+        waiting = _waiting_for(branch)
+        live = {x for x in family_of([branch]) if not x.done() and _is_started_in(x, around)}
+        is_only = all(x in waiting or is_waiting_for(branch, x) for x in live)
+        return waiting[-1] not in live and (is_main_behind or is_only)
 
     def finish(self, name: str) -> None:
         """Record that a run has its result. It then stands for the runs inside it."""
         if run := self._recent.get(name):
-            run.end_tick = next(TICKS)
+            run.waiting, run.end_tick = _waiting_for(run.branch), next(TICKS)
         for other in list(self._recent):
             if other.startswith(f"{name}/"):
                 self._recent.pop(other, None)
@@ -89,33 +107,40 @@ class AgentRuns:
 
     def _note_receive(self, name: str, branch: object) -> None:
         ended = {key: run for key, run in self._recent.copy().items() if run.end_tick is not None}
-        own = [key for key, run in ended.items() if self._precedes(run, branch)]
+        own = [key for key, run in ended.items() if self._precedes(run, [run.branch], branch)]
         every = list(ended) if is_alone(branch) else None
         # A run of a parent task also precedes the receives of its other children.
         self._listed[name] = every or [
             x for x in own if branch in (ended[x].branch, ended[x].thread)
         ]
         if name not in self._table.stored:
-            if (own or every or name in self._facts) and self._facts.get(name) != [own, every]:
+            found = [own, every, self._is_main(branch)]
+            if (own or every or name in self._facts) and self._facts.get(name) != found:
                 fact = f"{AFTER_AGENTS}{self._context.token}-{digest_of(name)}"
-                self._table.add_value_fact(fact, [name, own, every])
+                self._table.add_value_fact(fact, [name, *found])
         elif not (UNCHECKED.get() or self._context.cleaning_up):
-            earlier_own, earlier_every = self._facts.get(name, ([], None))
+            earlier_own, earlier_every, _ = self._facts.get(name, ([], None, False))
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:
                     raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
-            for key in own if earlier_every is None else ended:
+            joined = (key for key, run in ended.items() if self._precedes(run, run.waiting, branch))
+            for key in joined if earlier_every is None else ended:
                 if key not in earlier_own and ended[key].is_checked and self._is_newer(key, name):
                     raise _mismatch(name, f"before the agent {key!r}, which this code runs first")
 
-    def _precedes(self, run: _Run, branch: object) -> bool:
-        """Whether a run ends before this point of a branch, whatever the timing."""
+    def _precedes(self, run: _Run, waiting: Sequence[object], branch: object) -> bool:
+        """Whether a run ends before this point of a branch, given the branches that wait for it."""
         if not isinstance(branch, asyncio.Task):
             return branch is run.thread is HANDLER_THREADS.get(self._context)
         origins = filter(None, map(ORIGINS.get, lineage(branch)))
-        return branch is run.branch or any(
-            each.parent() is run.branch and each.tick > (run.end_tick or 0) for each in origins
+        return branch in waiting or any(
+            each.parent() in waiting and each.tick > (run.end_tick or 0) for each in origins
         )
+
+    def _is_main(self, branch: object) -> bool:
+        if isinstance(branch, asyncio.Task):
+            return is_observed(branch.get_loop()) and branch not in ORIGINS
+        return branch is HANDLER_THREADS.get(self._context)
 
     def _is_only(self, branch: object) -> bool:
         if branch is HANDLER_THREADS.get(self._context):
@@ -125,6 +150,19 @@ class AgentRuns:
     def _is_newer(self, run: str, receive: str) -> bool:
         prompt, names = f"{run}/prompt", list(self._table.stored)
         return prompt in takewhile(lambda name: name != receive, reversed(names))
+
+
+def _waiting_for(branch: object) -> list[object]:
+    """Return a branch, and its ancestors that cannot go on before it has ended."""
+    pairs = pairwise(lineage(branch if isinstance(branch, asyncio.Task) else None))
+    joined = takewhile(lambda pair: is_waiting_for(pair[1], pair[0], in_race=False), pairs)
+    return [branch, *(parent for _, parent in joined)]
+
+
+def _is_started_in(task: asyncio.Task[Any], prefix: str) -> bool:
+    if (origin := ORIGINS.get(task)) is None:
+        return False
+    return (f"{origin.scope.path}/" if origin.scope else "").startswith(prefix)
 
 
 def _mismatch(receive: str, when: str) -> CheckpointMismatch:

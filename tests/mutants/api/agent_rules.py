@@ -161,6 +161,22 @@ RULES = (
         ["test_an_added_agent_that_has_run_does_not_get_the_approval"],
     ),
     Mutant(
+        "approval-follows-a-joined-agent",
+        "An agent in a joined branch precedes the receives of the parent.",
+        "client/durable/replay/agent_runs.py::AgentRuns.finish",
+        "_waiting_for(run.branch)",
+        "[run.branch]",
+        ["test_an_added_agent_that_has_run_does_not_get_the_approval"],
+    ),
+    Mutant(
+        "late-agent-counts-as-added",
+        "A run is not compared with the calls of a branch that lags.",
+        f"{RUNS}::AgentRun._displaced_call",
+        "not self._is_in_sequence",
+        "False",
+        ["test_an_agent_may_first_begin_while_another_branch_lags"],
+    ),
+    Mutant(
         "retry-forgets-added-calls",
         "A new checkpoint does not hide a new agent from a retry.",
         "client/agents/runs.py::AgentRun._note_added_calls",

@@ -6,9 +6,10 @@ from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
+from pydantic_ai import ModelHTTPError
 
 from support.agents.frameworks import FRAMEWORKS, pydantic_ai
-from support.agents.model_server import Refuse, Say
+from support.agents.model_server import Call, Refuse, Say
 from timeball.client import CheckpointMismatch, current_execution, current_sync_client
 
 
@@ -30,7 +31,12 @@ def waiting(jobs, model, steps, framework=pydantic_ai, form="async"):
                     await framework(model.url, name=step)()
 
     async def ask():
-        await (asyncio.gather(prepare()) if form == "joined" else prepare())
+        if form == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(prepare())
+                group.create_task(asyncio.to_thread(time.sleep, 0.1))
+        else:
+            await (asyncio.gather(prepare()) if form == "joined" else prepare())
         await current_execution().receive("approval")
 
     async def in_branch():
@@ -73,7 +79,15 @@ def test_a_new_checkpoint_does_not_hide_a_new_agent(jobs, model, framework, kept
     assert len(model.requests) == 1 or form == "joined"
 
 
-@pytest.mark.parametrize(("form", "step"), [("branch", "checkpoint"), ("async", "sleep")])
+@pytest.mark.parametrize(
+    ("form", "step"),
+    [
+        ("branch", "checkpoint"),
+        ("joined", "checkpoint"),
+        ("group", "checkpoint"),
+        ("async", "sleep"),
+    ],
+)
 def test_an_added_agent_that_has_run_does_not_get_the_approval(jobs, model, form, step):
     waiting(jobs, model, steps := [], form=form)
     steps += [step, "find"]
@@ -124,3 +138,115 @@ def test_a_retry_may_use_another_agent(jobs, model):
     assert jobs.start(ask) == "retry"
     jobs.cluster.advance(timedelta(minutes=10))
     assert jobs.send("approval", None) == "succeeded"
+
+
+@pytest.mark.parametrize("form", ["joined", "group", "branch", "plain"])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_renamed_agent_that_the_task_waits_for_makes_no_call(jobs, model, framework, form):
+    waiting(jobs, model, steps := ["find"], framework, form)
+    steps[:] = ["search"]
+    assert (jobs.send("approval", None), len(model.requests)) == ("retry", 1)
+
+
+async def in_background(side, main):
+    task = asyncio.create_task(side())
+    await main()
+    await task
+
+
+async def in_foreground(side, main):
+    await in_background(main, side)
+
+
+async def gathered(side, main):
+    await asyncio.gather(side(), main())
+
+
+async def in_group(side, main):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(side())
+        await main()
+
+
+@pytest.mark.parametrize("earlier", [[], ["plan"]], ids=["first", "second"])
+@pytest.mark.parametrize(
+    ("framework", "combine", "state"),
+    [
+        *((each, in_background, "suspended") for each in FRAMEWORKS),
+        *((pydantic_ai, each, "retry") for each in (in_foreground, gathered)),
+        (pydantic_ai, in_group, "suspended"),
+    ],
+)
+def test_an_agent_may_first_begin_while_another_branch_lags(
+    jobs, model, framework, combine, state, earlier
+):
+    async def ask():
+        async def side():
+            if not is_replay:
+                await (asyncio.to_thread(time.sleep, 0.1) if state == "retry" else ended.wait())
+                raise ConnectionError
+            try:
+                await framework(model.url, name="find")()
+            finally:
+                ended.set()
+
+        async def main():
+            if is_replay:
+                await ended.wait()
+            await current_execution().receive("approval")
+
+        ended = asyncio.Event()
+        for name in earlier:
+            await framework(model.url, name=name)()
+        await combine(side, main)
+
+    is_replay = False
+    model.script += [Say()] * 2
+    assert jobs.start(ask) == state
+    is_replay = True
+    jobs.send("approval", None)
+    jobs.cluster.advance(timedelta(seconds=30))
+    assert "Mismatch" not in str(jobs.cluster.errors)
+    assert (jobs.job.state(), len(model.requests)) == ("succeeded", len(earlier) + 1)
+
+
+def test_the_loser_of_a_race_may_first_begin_in_a_replay(jobs, model):
+    async def ask():
+        async def slow():
+            if not is_replay:
+                await begun.wait()
+            await pydantic_ai(model.url, name="slow", tools=[search])()
+
+        async def search() -> None:
+            begun.set()
+            await asyncio.Event().wait()
+
+        async def fast():
+            if is_replay:
+                await begun.wait()
+            await pydantic_ai(model.url, name="fast")()
+
+        begun, tasks = asyncio.Event(), [asyncio.create_task(each()) for each in (slow, fast)]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        tasks[0].cancel()
+        await asyncio.wait(tasks[:1])
+        await current_execution().receive("approval")
+
+    is_replay = False
+    model.script += [Say(), Say(calls=[Call("search")])]
+    assert jobs.start(ask) == "suspended"
+    is_replay = True
+    assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
+
+
+def test_a_fallback_for_a_failed_agent_keeps_the_approval(jobs, model):
+    async def ask():
+        try:
+            await pydantic_ai(model.url, name="usual")()
+        except ModelHTTPError:
+            await pydantic_ai(model.url, name="spare")()
+        await current_execution().receive("approval")
+
+    model.script += [Refuse(500), Say()]
+    assert jobs.start(ask) == "suspended"
+    assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
