@@ -86,7 +86,7 @@ def test_django_tasks_are_replayed_without_their_signals(shared_cluster, tmp_pat
         return subprocess.run(
             [sys.executable, *words],
             cwd=tmp_path,
-            env=env,
+            env=env | {"PYTHONPATH": str(tmp_path)},
             capture_output=True,
             text=True,
             timeout=60,

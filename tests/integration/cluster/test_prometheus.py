@@ -117,6 +117,14 @@ async def run_jobs(client):
     await client.fail([messages.Failure(bad.execution_id, bad.token)])
 
 
+async def fail_a_schedule(client):
+    once = Retry(max_attempts=1)
+    job = await client.put_job("digest", queue="reports", schedule=Cron("0 9 1 1 *"), retry=once)
+    await client.trigger_job(job.job_id)
+    [run] = (await client.claim(worker="w", queue="reports", wait_ms=20_000)).executions
+    await client.fail([messages.Failure(run.execution_id, run.token)])
+
+
 async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
     cluster, key = secure_cluster(tmp_path / "cluster")
     async with (
@@ -153,8 +161,9 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
             assert (await values(api, selector, label)).keys() <= {"timeball", "mail"}
 
         await client.create(queue="mail")  # so that there is an oldest due job
-        await client.put_job("digest", queue="reports", schedule=Cron("0 9 1 1 *"))
-        await client.pause_queue("reports")  # so that there is an unhealthy schedule
+        await fail_a_schedule(client)
+        await client.create(queue="reports")
+        await client.pause_queue("reports")  # so that a job is held back
         failing, served = StoreProblem("/values", "down"), [ServedQueue(queue="stored")]
         documents = (CONFIGS / "alerts.yml").read_text() + GUIDE + REFERENCE
         named = re.findall(r"\btimeball_\w+", documents)
