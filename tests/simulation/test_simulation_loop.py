@@ -16,6 +16,7 @@ from support.sim.loop import Process, SimLoop, Spinning
 from support.sim.net import BACKLOG_S, Endpoint, Network
 from support.sim.plans import plan
 from timeball.cluster.raft.transport.messages import AppendReply
+from timeball.cluster.state.schema.operations import encode_entry
 
 
 class World:
@@ -322,12 +323,13 @@ def test_consensus_checker_detects_each_kind_of_violation():
             getattr(ledger, name)(*arguments)
         return [violation.partition(":")[0] for violation in ledger.violations]
 
-    applied = ("applied", "a", 1, 5, 2, b"entry")
-    assert violations(applied, ("applied", "b", 1, 5, 2, b"entry")) == []
-    assert violations(applied, ("applied", "b", 1, 5, 2, b"other")) == ["applied"]
-    assert violations(applied, ("applied", "b", 1, 5, 3, b"entry")) == ["applied"]
+    entry, other = encode_entry(1, []), encode_entry(2, [])
+    applied = ("applied", "a", 1, 5, 2, entry)
+    assert violations(applied, ("applied", "b", 1, 5, 2, entry)) == []
+    assert violations(applied, ("applied", "b", 1, 5, 2, other)) == ["applied"]
+    assert violations(applied, ("applied", "b", 1, 5, 3, entry)) == ["applied"]
     assert violations(applied, applied) == ["applied"]
-    assert violations(applied, ("applied", "a", 2, 5, 2, b"entry")) == []
+    assert violations(applied, ("applied", "a", 2, 5, 2, entry)) == []
     assert violations(applied, ("installed", "a", 1, 4)) == ["applied"]
     assert violations(("leads", "a", 3), ("leads", "a", 3), ("leads", "b", 4)) == []
     assert violations(("leads", "a", 3), ("leads", "b", 3)) == ["leaders"]
