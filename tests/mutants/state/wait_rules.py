@@ -171,4 +171,12 @@ RULES = (
         "",
         ["test_dead_letter_that_leaves_memory_at_once_keeps_its_key_for_a_replay"],
     ),
+    Mutant(
+        "expiry-hides-a-cycle-of-idle-leases",
+        "An idle lease does not expire, so it can be stuck.",
+        "cluster/state/apply/durable/deadlocks.py::_Search._ends_by_itself",
+        "execution.is_idle",
+        "False",
+        ["test_cycle_through_an_idle_lease_with_an_expiry_is_noticed"],
+    ),
 )

@@ -146,6 +146,14 @@ class _Search:
             self.is_stuck(store.execution(*identity)) for identity in sorted(rivals)
         )
 
+    def _ends_by_itself(self, execution: Execution) -> bool:
+        table = execution.table
+        if table is not None and (table.abandoned or table.cleanup is not None):
+            return True
+        if execution.is_idle and self._store.level >= WAIT_RULES:
+            return False  # an expiry only keeps an attempt from starting
+        return bool(expires_ms(execution))
+
     def is_stuck(self, execution: Execution | None) -> bool:
         if execution is None:
             return False
@@ -154,8 +162,7 @@ class _Search:
         if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
             return self._follows(WaitKind.STEPS) and self._has_stuck_step(execution)
         self._steps += 1
-        is_ending = expires_ms(execution) or (execution.table and execution.table.abandoned)
-        if is_ending or self._steps > _MAX_STEPS or self._depth >= _MAX_DEPTH:
+        if self._ends_by_itself(execution) or self._steps > _MAX_STEPS or self._depth >= _MAX_DEPTH:
             return False
         count = len(self._assumed)
         self._assumed[execution] = None

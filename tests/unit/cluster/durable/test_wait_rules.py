@@ -316,3 +316,12 @@ def test_cycle_that_a_new_overlap_rule_closes_is_noticed(driver):
     assert status(first) is CheckpointStatus.PENDING
     driver.apply(op.UpdateJob(job.id, 0, op.Change(timetable=strict)))
     assert status(first) is CheckpointStatus.FAILED
+
+
+def test_cycle_through_an_idle_lease_with_an_expiry_is_noticed(driver):
+    idle, other = driver.submit(options=Options(expires_after_ms=4_000)), driver.submit()
+    wait_for(driver, idle, other)
+    driver.write(idle, "$watch", activity=Activity.IDLE)
+    ask(driver, other, idle)
+    driver.suspend(other, "wait")
+    assert (status(idle), status(other)) == (CheckpointStatus.PENDING, CheckpointStatus.TIMED_OUT)
