@@ -179,4 +179,12 @@ RULES = (
         "False",
         ["test_cycle_through_an_idle_lease_with_an_expiry_is_noticed"],
     ),
+    Mutant(
+        "idle-lease-waits-for-a-stuck-holder",
+        "An idle lease is stuck if the holders of its key are.",
+        "cluster/state/apply/durable/deadlocks.py::_Search.is_stuck",
+        " or self._store.level >= WAIT_RULES",
+        "",
+        ["test_holder_that_waits_for_an_idle_lease_with_its_key_gets_an_error"],
+    ),
 )

@@ -167,10 +167,10 @@ class _Search:
         count = len(self._assumed)
         self._assumed[execution] = None
         self._depth += 1
+        # An idle lease has given up its place, and needs one to return.
+        needs_key = not execution.is_idle or self._store.level >= WAIT_RULES
         is_stuck = self.has_stuck_waits(execution) or (
-            not execution.is_idle
-            and self._follows(WaitKind.CONCURRENCY_KEY)
-            and self._has_stuck_key(execution)
+            needs_key and self._follows(WaitKind.CONCURRENCY_KEY) and self._has_stuck_key(execution)
         )
         self._depth -= 1
         while not is_stuck and len(self._assumed) > count:

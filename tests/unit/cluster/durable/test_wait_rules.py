@@ -325,3 +325,17 @@ def test_cycle_through_an_idle_lease_with_an_expiry_is_noticed(driver):
     ask(driver, other, idle)
     driver.suspend(other, "wait")
     assert (status(idle), status(other)) == (CheckpointStatus.PENDING, CheckpointStatus.TIMED_OUT)
+
+
+def test_holder_that_waits_for_an_idle_lease_with_its_key_gets_an_error(driver):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    idle = driver.submit(options=Options(concurrency_key="k"))
+    driver.receive(idle, "wait")
+    driver.write(idle, "$watch", activity=Activity.IDLE)
+    holder = driver.submit(options=Options(concurrency_key="k", hold_key=True))
+    wait_for(driver, holder, idle)
+    driver.suspend(holder, "wait")
+    driver.send(idle, "a")
+    driver.write(idle, "$watch", activity=Activity.RETURNING)
+    assert (status(idle), idle.is_idle) == (CheckpointStatus.DONE, True)
+    assert status(holder) is CheckpointStatus.FAILED
