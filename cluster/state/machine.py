@@ -381,6 +381,10 @@ class StateMachine(StateReader):
         """Return whether `waiting` cannot go on before `other` does."""
         return deadlocks.is_stuck_behind(self._store, waiting, other)
 
+    def has_room_for_version(self) -> bool:
+        """Return whether the name of another version of an app can be recorded."""
+        return app_versions.has_room_for_version(self._store)
+
     def copied_replies(self, job_id: int, nominal_ms: int, message_id: str) -> list[SentRequest]:
         """Return the copies of an execution's reply that its askers have."""
         return reply_copies.copies_of(self._store, job_id, nominal_ms, message_id)

@@ -51,6 +51,12 @@ def record_version(store: Store, operation: RecordVersion) -> ChangeStatus:
     return ChangeStatus.CHANGED
 
 
+def has_room_for_version(store: Store) -> bool:
+    """Return whether a new version can get its place in the order, without its declarations."""
+    size = store.declarations.versions.size + VERSION_BYTES
+    return size <= store.memory.limit // _PART and fits_control(store, VERSION_BYTES)
+
+
 def _make_room(store: Store, app: str, size: int, rank: int) -> bool:
     """Forget the app's oldest versions if necessary, but never the one directly before `rank`."""
     known, max_size = store.declarations.versions, store.memory.limit // _PART - size

@@ -26,6 +26,22 @@ RULES = (
         ["test_earlier_active_version_is_in_charge_only_while_the_later_has_no_workers"],
     ),
     Mutant(
+        "in-charge-unrecorded-version-loses-its-place",
+        "A version gets its place in the order even if its declarations have no room.",
+        f"{RULE}.save",
+        "self._is_new(version)",
+        "False",
+        ["test_old_version_whose_record_had_no_room_is_not_taken_for_new"],
+    ),
+    Mutant(
+        "in-charge-unrecorded-version-stays-new",
+        "A version that cannot be recorded does not undo a change.",
+        f"{RULE}._is_new",
+        " and state.has_room_for_version()",
+        "",
+        ["test_old_version_whose_record_had_no_room_is_not_taken_for_new"],
+    ),
+    Mutant(
         "in-charge-older-release-declares",
         "A draining worker of an earlier release undoes nothing.",
         f"{RULE}.rejection",

@@ -30,10 +30,7 @@ async def after_resume(call: ApiCall, version: str) -> _Outcome:
     known = call.services.state.declarations.versions
     variants = known.of_version(version)
     if app_of(version) in known.order and not variants:
-        return [], [
-            f"there is no record of what {version} declares: "
-            "run `timeball deploy apply MODULE --prune` with its code"
-        ]
+        return [], [_no_record(version)]
     # A late repeat of the request must not undo what has happened since.
     if known.rank(version) or version in call.services.state.draining_versions:
         return [], []
@@ -51,6 +48,8 @@ async def after_drain(call: ApiCall, version: str) -> _Outcome:
             f"no version of {app} is in charge, so its declarations stay: resume or deploy one"
         ]
     is_rollback = known.rank(successor) > known.rank(version)
+    if is_rollback and known.is_recorded(version) and not known.is_recorded(successor):
+        return [], [_no_record(successor)]
     variants = []
     for variant in known.of_version(successor):
         current = in_effect(state, variant.subject).fingerprint
@@ -59,6 +58,11 @@ async def after_drain(call: ApiCall, version: str) -> _Outcome:
         ):
             variants.append(variant)
     return await _restore(call, successor, variants)
+
+
+def _no_record(version: str) -> str:
+    remedy = "run `timeball deploy apply MODULE --prune` with its code"
+    return f"there is no record of what {version} declares: {remedy}"
 
 
 def _successor(call: ApiCall, drained: str) -> str | None:

@@ -110,7 +110,9 @@ class Precedence:
         ]
         if later:
             author, waits = f"version {min(later, key=known.rank)}", is_held
-        elif owners and version not in owners:
+        elif (
+            owners and version not in owners and (known.rank(version) >= 0 or self._is_new(version))
+        ):
             return None
         else:
             was_in_effect = wanted.fingerprint in current.superseded and (
@@ -126,6 +128,11 @@ class Precedence:
     def is_held(self, subject: Subject) -> bool:
         """Return whether code that agrees with the declaration in effect may still be running."""
         return self._holds.is_held(subject)
+
+    def _is_new(self, version: str) -> bool:
+        """Without room to record it, an unknown version may as well be an old one."""
+        state = self._state
+        return state.declarations.versions.rank(version) < 0 and state.has_room_for_version()
 
     def _is_draining(self, version: str) -> bool:
         return version in self._state.draining_versions
@@ -185,6 +192,8 @@ class Precedence:
                 replaced = self._replaced_by(part)
                 status = await self.call.services.propose(RecordVersion(version, part, replaced))
                 if status is ChangeStatus.NO_MEMORY:
+                    if self._is_new(version):  # or else it would overtake the versions after it
+                        await self.call.services.propose(RecordVersion(version))
                     break
 
     async def take_charge(self) -> None:

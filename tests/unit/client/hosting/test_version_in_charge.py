@@ -273,6 +273,25 @@ async def test_oldest_records_make_room_and_a_lack_of_room_stops_no_deploy(monke
     await expect(api, 6)
 
 
+@pytest.mark.parametrize("fits_name", [False, True])
+async def test_old_version_whose_record_had_no_room_is_not_taken_for_new(
+    api, monkeypatch, fits_name
+):
+    def leave_room(room):
+        monkeypatch.setattr(app_versions, "fits_control", lambda _store, size: size <= room)
+
+    leave_room(app_versions.VERSION_BYTES if fits_name else 0)
+    await run_workers(api, release("1", 1))
+    monkeypatch.undo()
+    await run_workers(api, release("2", 2))
+    if not fits_name:
+        leave_room(0)
+    await run_workers(api, release("1", 1))
+    await expect(api, 2)
+    warning = "no record of what shop@1" if fits_name else "no version of shop is in charge"
+    assert warning in (await api.drain_version("shop@2")).warnings[-1]
+
+
 @virtual
 async def test_rollback_is_completed_after_a_failover_in_its_middle(monkeypatch):
     nodes = await AuthNodes("abc").start()
