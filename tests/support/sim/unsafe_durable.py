@@ -143,9 +143,9 @@ def _continuation_lacks_a_checkpoint() -> list[Patch]:
     """The new job gets only the worker's own checkpoints, so its steps run again."""
     build = continuations.continued_table
 
-    async def shortened(*arguments: Any) -> Any:
-        table = await build(*arguments)
-        return replace(table, checkpoints=table.checkpoints[:1])
+    async def shortened(*arguments: Any, **options: Any) -> Any:
+        table, related = await build(*arguments, **options)
+        return replace(table, checkpoints=table.checkpoints[:1]), related
 
     return [(continuations, "continued_table", shortened)]
 
