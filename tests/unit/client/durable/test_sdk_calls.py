@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from uuid import SafeUUID
 
-import httpx
 import pytest
 
 from support.tasks.replays import HOUR, result_of
@@ -12,6 +11,7 @@ from timeball.client.durable.record.checkpoint_values import decode_value
 from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
 from timeball.client.values.value_types import ANY, value_type
 
+httpx = pytest.importorskip("httpx")
 openai = pytest.importorskip("openai")
 
 CHOICE = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "hi"}}
