@@ -159,6 +159,7 @@ if TYPE_CHECKING:
     from timeball.client.outbox.outbox import Outbox as Outbox
     from timeball.client.outbox.outbox import OutboxStatus as OutboxStatus
     from timeball.client.outbox.table import StoredRow as StoredRow
+    from timeball.client.runtime.mistakes import UsageWarning as UsageWarning
     from timeball.client.tasks import App as App
     from timeball.client.tasks import BatchTask as BatchTask
     from timeball.client.tasks import Envelope as Envelope
@@ -212,6 +213,7 @@ _LAZY = {
     "tasks.replies": "ReplyTimeout RequestFailed",
     "tasks.streams": "StreamReader SyncStreamReader",
     "definitions.times": "ScheduleWarning",
+    "runtime.mistakes": "UsageWarning",
     "transport.failover": "Backoff",
     "worker": "Worker WorkerStartError on_shutdown on_startup run_worker",
     "workflows": "Step SyncWorkflowRun Workflow WorkflowFailed WorkflowRun",

@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator
 from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient
-from timeball.client.definitions.times import Time, caller_level
+from timeball.client.definitions.times import Time
 from timeball.client.errors import IncompleteHistoryWarning
 from timeball.client.messages import Consistency
+from timeball.client.runtime.mistakes import caller_level
 
 
 class AuditCalls(BaseClient):

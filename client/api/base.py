@@ -21,9 +21,10 @@ from timeball.client.compatibility.older_servers import (
     explain_newer_options,
     without_apps,
 )
-from timeball.client.definitions.times import Duration, Time, caller_level, duration_ms, query_value
+from timeball.client.definitions.times import Duration, Time, duration_ms, query_value
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
+from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
 from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target

@@ -6,19 +6,15 @@ worker's own client also refuses bounded waits for jobs. Any other wait works, w
 
 from __future__ import annotations
 
-import sys
-import warnings
 from contextvars import ContextVar
 
-from timeball.client.definitions.times import Duration, caller_level, duration_ms
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.transport.scopes import loop_and_thread
 
 WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
 """In a worker and its handlers, the worker's `loop_and_thread`."""
-
-_warned: set[tuple[str, int]] = set()
-"""The file and line of each call. Python's own record is lost whenever a filter changes."""
 
 
 def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
@@ -40,13 +36,8 @@ def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
             "it waits for. Get the job with `await task.aenqueue(...)` or `await "
             "task.ajob(id)` and await its methods, or use current_client() or asyncio.to_thread"
         )
-    level = caller_level()
-    caller = sys._getframe(level - 1)
-    if (place := (caller.f_code.co_filename, caller.f_lineno)) not in _warned:
-        warnings.warn(
-            f"this wait blocks the worker's event loop, and all its async tasks, for up to "
-            f"{limit_ms} ms. Await a method of current_client(), or use asyncio.to_thread",
-            RuntimeWarning,
-            stacklevel=level,
-        )
-        _warned.add(place)
+    warn_of_mistake(
+        f"this wait blocks the worker's event loop, and all its async tasks, for up to "
+        f"{limit_ms} ms. Await a method of current_client(), or use asyncio.to_thread",
+        kind="blocking wait",
+    )

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from yarl import URL
 
-from timeball.client.definitions.times import caller_level
 from timeball.client.messages.validation import decode_text
+from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import Secret
 from timeball.client.transport.tls import TrustStore
 

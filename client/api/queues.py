@@ -13,9 +13,9 @@ from timeball.client import messages
 from timeball.client.api import facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.compatibility.older_servers import without_unknown
-from timeball.client.definitions.times import caller_level
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
+from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 
 _WARNINGS = {

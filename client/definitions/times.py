@@ -7,9 +7,7 @@ key and cost. The client does the conversion, so it works with nodes of any rele
 from __future__ import annotations
 
 import functools
-import inspect
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from itertools import repeat
@@ -31,6 +29,7 @@ from timeball.client.messages.warnings import (
     epoch_seconds_hint,
     quartz_hint,
 )
+from timeball.client.runtime.mistakes import UsageWarning, warn_of_mistake
 
 T = TypeVar("T")
 
@@ -39,7 +38,7 @@ _HOUR = timedelta(hours=1)
 _SEQUENCES = (list, tuple)
 
 
-class ScheduleWarning(UserWarning):
+class ScheduleWarning(UsageWarning):
     """A schedule is valid but probably not what was meant. Issued before the request is sent."""
 
 
@@ -201,16 +200,8 @@ def _limit(value: Any, _field: str) -> Any:
 
 def _expression(value: Any, field: str) -> Any:
     if isinstance(value, str) and (hint := quartz_hint(value)):
-        warnings.warn(f"{field}: {hint}", ScheduleWarning, stacklevel=caller_level())
+        warn_of_mistake(f"{field}: {hint}", category=ScheduleWarning)
     return value
-
-
-def caller_level() -> int:
-    """Return the `stacklevel` of the nearest frame outside this package."""
-    frame, level = inspect.currentframe(), 0
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("timeball."):
-        frame, level = frame.f_back, level + 1
-    return level
 
 
 def _nested(value: Any, field: str) -> Any:

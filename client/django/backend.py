@@ -6,7 +6,6 @@ import functools
 import re
 import sys
 import uuid
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -37,6 +36,7 @@ from timeball.client.outbox.adapters import django as adapter
 from timeball.client.outbox.table import OutboxTable, StoredRow
 from timeball.client.outbox.validation import check_size
 from timeball.client.outbox.writer import Writer
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import Envelope, Task
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
@@ -168,13 +168,11 @@ class TimeballBackend(backends.BaseTaskBackend):
         if on_commit is not None:
             return adapter.open_transactions() if on_commit else []
         if adapter.open_transactions():
-            warnings.warn(
+            warn_of_mistake(
                 f"{task.module_path} is enqueued inside a transaction, so it may run before the "
                 f"commit, or despite a rollback; use an outbox, or set ENQUEUE_ON_COMMIT in "
                 f"TASKS[{self.alias!r}]['OPTIONS'] to True to wait for the commit, or to False to "
-                "accept this",
-                RuntimeWarning,
-                stacklevel=4,  # the caller of `Task.enqueue`
+                "accept this"
             )
         return []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import (
     Awaitable,
     Callable,
@@ -19,7 +18,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from timeball.client.definitions.times import Duration, ScheduleWarning, caller_level, duration_ms
+from timeball.client.definitions.times import Duration, ScheduleWarning, duration_ms
 from timeball.client.handlers.limit_methods import (
     BlockingNamedLimitMethods,
     NamedLimitMethods,
@@ -39,6 +38,7 @@ from timeball.client.messages import (
     Suspension,
 )
 from timeball.client.messages.durations import either
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
 
@@ -111,7 +111,7 @@ def warn_if_meant_as_seconds(number: object, what: str) -> None:
         )
         if (context := EXECUTION.get(None)) is not None:
             context.warn(text)
-        warnings.warn(text, ScheduleWarning, stacklevel=caller_level())
+        warn_of_mistake(text, category=ScheduleWarning)
 
 
 class AsyncResult(Protocol[T_co]):

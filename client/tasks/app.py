@@ -7,7 +7,6 @@ import inspect
 import os
 import re
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -16,7 +15,6 @@ from types import MappingProxyType
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import job_fields
-from timeball.client.definitions.times import caller_level
 from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
@@ -24,6 +22,7 @@ from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME, VERSI
 from timeball.client.messages.durations import with_ms_names
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.batch import BatchDecorator, BatchTask, checked_batch
@@ -250,10 +249,9 @@ class App(HookMethods, QueueMethods, LimitMethods):
         )
         has_one_attempt = getattr(options.get("retry"), "max_attempts", None) == 1
         if has_one_attempt and given.get("retry_on") and "retry" not in given:
-            warnings.warn(
+            warn_of_mistake(
                 f"task {task.name!r} has retry_on, but is never retried: its app allows one "
-                "attempt. Give the task retry=Retry(...), or make the app's default retry_on=()",
-                stacklevel=caller_level(),
+                "attempt. Give the task retry=Retry(...), or make the app's default retry_on=()"
             )
         self._register(task)
         return task

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta
@@ -12,7 +11,7 @@ from operator import getitem
 from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
-from timeball.client.definitions.times import Duration, ScheduleWarning, caller_level
+from timeball.client.definitions.times import Duration, ScheduleWarning
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import LIKELY_SECONDS
 from timeball.client.handlers.executors import RunIn
@@ -20,6 +19,7 @@ from timeball.client.handlers.task_policy import RetryOn
 from timeball.client.messages import After, At, Debounce, Every, Retry
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.workflows.steps import record_aliases
 
@@ -145,12 +145,11 @@ def warn_if_seconds(schedule: object, task: str) -> None:
     number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
     if isinstance(number, int | float) and number in LIKELY_SECONDS:
         kind = type(schedule).__name__
-        warnings.warn(
+        warn_of_mistake(
             f"task {task!r}: {kind}({number}) means {number / 1_000:g} s, because numbers are "
             f"milliseconds; write {kind}(timedelta(seconds={number})), or "
             f"timedelta(milliseconds={number}) if you mean that",
-            ScheduleWarning,
-            stacklevel=caller_level(),
+            category=ScheduleWarning,
         )
 
 

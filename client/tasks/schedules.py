@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
@@ -12,7 +11,7 @@ from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.canonical import digest
 from timeball.client.definitions.headers import APP_HEADER
-from timeball.client.definitions.times import caller_level, normalized
+from timeball.client.definitions.times import normalized
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.enqueue import OutgoingCall, inherit_sensitive
@@ -32,6 +31,7 @@ from timeball.client.messages.schedule_list import MAX_OWNER
 from timeball.client.outbox import adapters, schedule_changes
 from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.runtime import django_project
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.declared_job import DECLARABLE, name_of, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import warn_if_seconds
@@ -149,12 +149,10 @@ def django_transactions() -> list[Any]:
 
 def _warn_if_bound(task: Any) -> None:
     if task._connection is not None:
-        warnings.warn(
+        warn_of_mistake(
             f"{task.name}: using() applies only to the enqueue methods, so this change of a "
             "schedule does not follow that connection's transaction; make it after the commit, or "
-            "inside Django's atomic(), without using()",
-            RuntimeWarning,
-            stacklevel=caller_level(),
+            "inside Django's atomic(), without using()"
         )
 
 

@@ -86,7 +86,7 @@ PAGES = {
         "Clients",
         {
             CLIENT: "configure current_client current_sync_client use_client Client SyncClient "
-            "Backoff DEFAULT_URLS InsecureKeyWarning"
+            "Backoff DEFAULT_URLS InsecureKeyWarning UsageWarning"
         },
     ),
     "workers": Page(

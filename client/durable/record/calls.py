@@ -11,7 +11,6 @@ import functools
 import inspect
 import os
 import re
-import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
@@ -20,7 +19,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from timeball.client.definitions.times import Duration, caller_level, duration_ms, instant
+from timeball.client.definitions.times import Duration, duration_ms, instant
 from timeball.client.durable.errors import (
     CheckpointError,
     CheckpointMismatch,
@@ -54,6 +53,7 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SKIP
 from timeball.client.runtime import django_project
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import (
@@ -404,7 +404,7 @@ def _delay_ms(duration: Duration, field: str) -> int:
         raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
     if isinstance(duration, float) and 0 < duration < _PROBABLY_SECONDS:
         message = f"{field}: a number means milliseconds; for seconds, pass a timedelta"
-        warnings.warn(message, RuntimeWarning, stacklevel=caller_level())
+        warn_of_mistake(message)
     return max(delay_ms, 0)
 
 

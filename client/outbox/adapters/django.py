@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,7 +15,6 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from timeball.client.api.connection import resolve
-from timeball.client.definitions.times import caller_level
 from timeball.client.outbox.adapters.base import (
     Borrowed,
     Database,
@@ -25,6 +23,7 @@ from timeball.client.outbox.adapters.base import (
     returns_rows,
 )
 from timeball.client.runtime.django_project import backend_options
+from timeball.client.runtime.mistakes import warn_of_mistake
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
@@ -190,12 +189,10 @@ def warn_of_schedule_change(task: str) -> None:
     has_outbox = alias_in_transaction() is not None
     if has_outbox or not hasattr(settings, SETTING):
         remedy = "upgrade every node" if has_outbox else "give this database an outbox"
-        warnings.warn(
+        warn_of_mistake(
             f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "
             f"the change is lost if this process or the cluster fails just after the commit; "
-            f"{remedy}, or change it in transaction.on_commit to accept this",
-            RuntimeWarning,
-            stacklevel=caller_level(),
+            f"{remedy}, or change it in transaction.on_commit to accept this"
         )
 
 
@@ -223,7 +220,7 @@ async def _choose_in_thread() -> str | None:
 def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
     others = [each.alias for each in transactions if each.alias != alias]
     if others and (aliases() or not hasattr(settings, SETTING)):
-        warnings.warn(_unprotected(others[0], alias), RuntimeWarning, stacklevel=caller_level())
+        warn_of_mistake(_unprotected(others[0], alias))
     return alias
 
 

@@ -174,7 +174,7 @@ class Contract(unittest.IsolatedAsyncioTestCase):
             with transaction.atomic():
                 for backend in ("default", "at_once"):
                     assert value(tasks.echo.using(backend=backend).enqueue()) == [[], {}]
-        [warning] = [each for each in caught if each.category is RuntimeWarning]
+        [warning] = [each for each in caught if issubclass(each.category, RuntimeWarning)]
         assert "ENQUEUE_ON_COMMIT" in str(warning.message)
         assert warning.filename == __file__
 
