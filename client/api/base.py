@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import re
 import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from random import SystemRandom
 from types import TracebackType
@@ -103,6 +105,8 @@ class Environment(NamedTuple):
     elsewhere: Callable[[], AbstractContextManager[None]] = nullcontext
     wrap_handler: Callable[[Any, Any], Any] | None = None
     """Takes the handler and the context of an attempt, and returns the handler to call."""
+    start_from_thread: Callable[[Any, Any], Future[Any]] = asyncio.run_coroutine_threadsafe
+    """Starts a call in the event loop for a handler in a thread or process, which waits for it."""
 
 
 Surroundings = Environment

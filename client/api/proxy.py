@@ -77,7 +77,7 @@ class ProxyTarget:
         """Start a request; from any thread."""
         if not self.loop.is_running():
             raise RuntimeError("the worker has stopped, so its client cannot be used")
-        return asyncio.run_coroutine_threadsafe(self._perform(request), self.loop)
+        return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
 
     def perform(self, request: Request) -> Any:
         """Perform a request, blocking this thread. Raises RuntimeError in the event loop."""

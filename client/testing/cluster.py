@@ -28,7 +28,7 @@ from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
-from timeball.client.testing.virtual_time import VirtualTime
+from timeball.client.testing.virtual_time import VirtualTime, start_from_thread
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import (
     URL,
@@ -209,7 +209,9 @@ class VirtualCluster:
     def _environment(self) -> Environment:
         """What makes a client's workers run in virtual time."""
         time = self._parts()[0]
-        return Environment(lambda: time.now_ms, 0, time.elsewhere, self._wrap_handler)
+        return Environment(
+            lambda: time.now_ms, 0, time.elsewhere, self._wrap_handler, start_from_thread
+        )
 
     def _wrap_handler(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
         return self._replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from timeball.client.hooks.registry import in_new_thread
-from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood
+from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood, start_from_thread
 from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
     if not loop.is_running():
         work.close()
         raise RuntimeError(OTHER_LOOP)
-    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+    return await asyncio.wrap_future(start_from_thread(work, loop))
 
 
 def wait_for_other_loop(
@@ -41,7 +41,7 @@ def wait_for_other_loop(
         responded = threading.Event()
         loop.call_soon_threadsafe(responded.set)
         if responded.wait(max(timeout_s, _MIN_TIMEOUT_S)):  # the test may be joining this thread
-            return asyncio.run_coroutine_threadsafe(work, loop).result()
+            return start_from_thread(work, loop).result()
     work.close()
     raise RuntimeError(_WOULD_BLOCK)
 
@@ -66,7 +66,7 @@ class SteppedLoop:
             return in_new_thread(partial(self.run, work, may_drive=may_drive))
         if may_drive and self._driving.acquire(blocking=False):
             return self._drive(work)
-        future = asyncio.run_coroutine_threadsafe(work, self.loop)
+        future = start_from_thread(work, self.loop)
         while may_drive and not futures.wait([future], _POLL_S).done:
             if self._driving.acquire(blocking=False):  # the other thread's call has ended
                 return self._drive(_result_of(future))

@@ -5,6 +5,7 @@ The loop keeps its tasks and sockets. Only its clock and its selector's wait are
     a task can run                          it runs; no time passes
     all wait, and a timer is set            time jumps to that timer
     all wait, with work outside the loop    real time passes (see `elsewhere`)
+    that work waits for the cluster too     time jumps, until it has its response
     all wait, and no timer is set           real time passes, as in any loop
 
 So `asyncio.sleep`, timeouts and long polls end immediately, in order, at their exact virtual time.
@@ -19,10 +20,18 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+from timeball.client.runtime.running import EXECUTION, SOFT_TIMEOUT, WATCH
+
+T = TypeVar("T")
 
 MAX_WAIT_MS = 24 * 3_600_000
 """The most virtual time that may pass while a test waits without advancing time itself."""
@@ -33,10 +42,43 @@ OTHER_LOOP = (
 _NUDGE_S = 1e-6
 """Keeps times just above whole milliseconds, so that truncating them gives the intended value."""
 _RESOLUTION_S = 2e-6
+_OF_LOOP: dict[asyncio.AbstractEventLoop, VirtualTime] = {}
 
 
 class TimeStood(Exception):
     """A test has waited for a whole day of virtual time for something that never happened."""
+
+
+@dataclass(eq=False)
+class _OutsideWork:
+    """Work that the loop cannot see. Unless it waits, it freezes time until the real `until_s`."""
+
+    until_s: float
+    execution: Any
+    thread: int | None = None
+    """The thread of an executor's call. Other work is identified by its execution."""
+    calls: list[Future[Any]] = field(default_factory=list)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it is blocked in a call to the cluster. An interruption ends such a call."""
+        is_interrupted = self.execution is not None and self.execution.is_interrupted
+        return not is_interrupted and not all(call.done() for call in self.calls)
+
+    def run(self, function: Callable[..., T], *args: Any) -> T:
+        self.thread = threading.get_ident()
+        try:
+            return function(*args)
+        finally:
+            self.thread = None
+
+
+def start_from_thread(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+    """Like `asyncio.run_coroutine_threadsafe`. Virtual time may pass until the call has ended."""
+    future = asyncio.run_coroutine_threadsafe(call, loop)
+    if (virtual := _OF_LOOP.get(loop)) is not None:
+        loop.call_soon_threadsafe(virtual._note_call, future, threading.get_ident())
+    return future
 
 
 class VirtualTime:
@@ -65,8 +107,7 @@ class VirtualTime:
         self._now_s = self._begin_s
         self._start_ms = start_ms
         self._max_freeze_s = max_freeze_s
-        self._elsewhere: dict[object, float] = {}
-        """Work outside the loop, and the real time until which it freezes virtual time."""
+        self._outside: list[_OutsideWork] = []
         self._at_rest: list[asyncio.Future[None]] = []
         self._asked = 0
         self._waited_s = 0.0
@@ -74,6 +115,7 @@ class VirtualTime:
 
     def _take_over(self) -> None:
         loop = self._loop
+        _OF_LOOP[loop] = self
         self._selector.select = self._select
         self._resolution_s, loop._clock_resolution = loop._clock_resolution, _RESOLUTION_S
         self._in_executor, loop.run_in_executor = loop.run_in_executor, self._run_in_executor
@@ -84,6 +126,7 @@ class VirtualTime:
         if "select" not in vars(self._selector):
             return
         loop = self._loop
+        del _OF_LOOP[loop]
         del self._selector.select
         del loop.run_in_executor
         loop._clock_resolution = self._resolution_s
@@ -139,19 +182,37 @@ class VirtualTime:
     @contextmanager
     def elsewhere(self) -> Iterator[None]:
         """Freeze time for work that the loop cannot see, for at most `max_freeze_s`."""
-        piece = object()
-        self._elsewhere[piece] = time.monotonic() + self._max_freeze_s
-        try:
+        with self._frozen():
             yield
+
+    @contextmanager
+    def _frozen(self) -> Iterator[_OutsideWork]:
+        work = _OutsideWork(_real_s() + self._max_freeze_s, EXECUTION.get(None))
+        self._outside.append(work)
+        try:
+            yield work
         finally:
-            self._elsewhere.pop(piece, None)
+            self._outside.remove(work)
+
+    def _note_call(self, call: Future[Any], thread: int) -> None:
+        """Record that a thread waits for a call. This runs with that thread's context variables."""
+        if (watch := WATCH.get()) and watch.is_wait and SOFT_TIMEOUT.get(None):
+            return  # a thread's soft timeout counts real time, and must come before the hard one
+        callers = [work for work in self._outside if work.thread == thread]
+        if not callers and (execution := EXECUTION.get(None)) is not None:
+            callers = [work for work in self._outside if work.execution is execution]
+        for work in callers[:1]:
+            work.calls = [each for each in (*work.calls, call) if not each.done()]
 
     def _run_in_executor(
         self, executor: Any, function: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = self._in_executor(executor, function, *args)
-        frozen = ExitStack()
-        frozen.enter_context(self.elsewhere())
+        with ExitStack() as stack:
+            work = stack.enter_context(self._frozen())
+            if executor is None or type(executor) is ThreadPoolExecutor:  # others may pickle it
+                function = partial(work.run, function)
+            future: asyncio.Future[Any] = self._in_executor(executor, function, *args)
+            frozen = stack.pop_all()
         future.add_done_callback(lambda _: frozen.close())
         return future
 
@@ -162,13 +223,10 @@ class VirtualTime:
         events = self._real_select(0)
         if events or (timeout is not None and timeout <= 0):
             return events
-        while self._elsewhere:
-            left_s = min(self._elsewhere.values()) - time.monotonic()
-            events = self._real_select(max(left_s, 0))
-            if events:
+        if busy_until_s := [work.until_s for work in self._outside if not work.is_waiting]:
+            left_s = max(busy_until_s) - _real_s()
+            if left_s > 0 and (events := self._real_select(left_s)):
                 return events
-            now = time.monotonic()
-            self._elsewhere = {p: by for p, by in self._elsewhere.items() if by > now}
         if self._come_to_rest():
             return []
         if timeout is None:
@@ -194,6 +252,14 @@ class VirtualTime:
                 )
         passed_us = round((self._now_s + by_s - self._begin_s) * 1_000_000)
         self._now_s = self._begin_s + passed_us / 1_000_000
+        for work in self._outside:
+            if work.is_waiting:
+                work.until_s = _real_s() + self._max_freeze_s
+
+
+def _real_s(clock: Callable[[], float] = time.monotonic) -> float:
+    """Read the real clock. freezegun does not replace a default argument."""
+    return clock()
 
 
 def _end(future: asyncio.Future[None]) -> None:

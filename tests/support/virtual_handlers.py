@@ -16,3 +16,8 @@ def pid(_context: ExecutionContext) -> int:
 def current_settings(_) -> list[object]:
     client = current_client()
     return [client.timeout_ms, client.read_your_writes, client.connection_settings.urls]
+
+
+def wait_for_the_cluster(context: ExecutionContext) -> None:
+    context.sync_client.claim(queue="empty", worker="w", wait_ms=2_000)
+    time.sleep(0.05)

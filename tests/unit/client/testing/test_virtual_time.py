@@ -13,7 +13,7 @@ import time
 import pytest
 import uvloop
 
-from support.virtual_handlers import pid
+from support.virtual_handlers import pid, wait_for_the_cluster
 from timeball.client import Client, ExecutionContext, Worker
 from timeball.client.testing import SyncVirtualCluster, TimeStood, VirtualCluster
 from timeball.client.testing.virtual_time import VirtualTime
@@ -173,6 +173,20 @@ async def test_virtual_time_stands_still_while_a_process_handler_runs() -> None:
         execution = await client.execution(job.execution_id)
     assert execution.state == "succeeded"
     assert execution.result != os.getpid()
+
+
+async def wait_in_executor(context: ExecutionContext) -> None:
+    await asyncio.to_thread(wait_for_the_cluster, context)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("run_in", ["thread", "process", "loop"])
+async def test_time_passes_only_while_a_blocking_handler_waits_for_the_cluster(run_in) -> None:
+    handler = wait_in_executor if run_in == "loop" else wait_for_the_cluster
+    async with VirtualCluster(patience_s=50) as cluster:
+        await cluster.client().create()
+        async with Worker(cluster.client(), "default", handler, run_in=run_in):
+            assert (await cluster.run_due()).total_seconds() == pytest.approx(2, abs=0.01)
 
 
 async def test_stuck_thread_holds_virtual_time_only_up_to_the_patience_limit() -> None:
