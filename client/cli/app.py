@@ -1,6 +1,6 @@
 """The `timeball` command group: built-in commands, and those registered as entry points.
 
-Each command is imported only when it is called or listed. Those that need the server packages
+Each command is imported only when it is called. Those that need the server packages
 (`server`, `demo`) are entry points in the group "timeball.commands". If their dependencies are
 missing, the command prints what to install.
 """
@@ -8,39 +8,19 @@ missing, the command prints what to install.
 from __future__ import annotations
 
 import gc
+import sys
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
+from typing import Any
 
 import click
 
+from timeball.client.cli.command_list import BUILT_IN, LISTED, SECTIONS
+
 COMMANDS = "timeball.commands"
 _INSTALL_HINT = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
-_BUILT_IN = {
-    "apikey": "commands.api_keys",
-    "audit": "commands.audit",
-    "bulk": "commands.bulk",
-    "cluster": "commands.cluster",
-    "dead": "commands.dead_letters",
-    "durable": "commands.durable",
-    "deploy": "commands.deploy",
-    "events": "commands.events",
-    "execution": "commands.executions",
-    "job": "commands.jobs",
-    "limits": "commands.named_limits",
-    "notify": "commands.notify",
-    "outbox": "commands.outbox",
-    "queue": "commands.queues",
-    "schedule": "commands.schedules",
-    "stats": "commands.history",
-    "store": "commands.store",
-    "task": "commands.tasks",
-    "top": "top.command",
-    "versions": "commands.versions",
-    "worker": "commands.run_worker",
-    "workers": "commands.workers",
-    "workflow": "commands.workflows",
-}
-"""The module that defines each command, under the command's name."""
+_WORDS = "timeball.words"
+"""The key of the whole command line in `Context.meta`."""
 
 
 class NotInstalled(click.ClickException):
@@ -54,19 +34,54 @@ class LazyGroup(click.Group):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List built-in and entry-point commands."""
-        return sorted(
-            {*super().list_commands(ctx), *_BUILT_IN, *entry_points(group=COMMANDS).names}
-        )
+        return sorted({*super().list_commands(ctx), *BUILT_IN, *entry_points(group=COMMANDS).names})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or import one from its entry point."""
-        if cmd_name in _BUILT_IN:
-            return _built_in(cmd_name)
+        if cmd_name in BUILT_IN:
+            module = import_module(f"{__package__}.{BUILT_IN[cmd_name]}")
+            return _with_whole_summaries(getattr(module, cmd_name))
         for entry in entry_points(group=COMMANDS, name=cmd_name):
-            return _load(entry)
-        for name in _BUILT_IN:  # click suggests similar names only from among the added commands
-            self.add_command(_built_in(name))
+            return _with_whole_summaries(_load(entry))
         return super().get_command(ctx, cmd_name)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by purpose. Only those of other packages are imported."""
+        names = self.list_commands(ctx)
+        sections = {
+            title: {name: listed.summary for name, listed in section.items()}
+            for title, section in SECTIONS.items()
+        }
+        for name in names:
+            if name not in LISTED and (other := self.get_command(ctx, name)) and not other.hidden:
+                sections.setdefault("Other commands", {})[name] = other.get_short_help_str()
+        width = max(map(len, names))
+        for title, summaries in sections.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, text in summaries.items()])
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Keep the words for `invoke`, and explain an option that precedes the command."""
+        ctx.meta[_WORDS] = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            raise _explain_option(error) from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run a command. Answer an unknown one, at any depth, with what it may have meant."""
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            raise _explain_option(error) from None
+        except click.NoSuchCommand as error:
+            from timeball.client.cli.near_misses import did_you_mean
+
+            group = (error.ctx or ctx).command_path.removeprefix(ctx.command_path).split()
+            words = [error.command_name, *ctx.meta[_WORDS][len(group) + 1 :]]
+            if hint := did_you_mean(ctx, group, words):
+                raise click.UsageError(error.message + hint, error.ctx) from None
+            raise
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -80,9 +95,24 @@ class LazyGroup(click.Group):
         return name, command, rest
 
 
-def _built_in(name: str) -> click.Command:
-    command: click.Command = getattr(import_module(f"{__package__}.{_BUILT_IN[name]}"), name)
+def _with_whole_summaries(command: click.Command) -> click.Command:
+    """Let the help wrap each first sentence, which click would cut off."""
+    command.short_help = command.get_short_help_str(limit=sys.maxsize)
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            _with_whole_summaries(inner)
     return command
+
+
+def _explain_option(error: click.NoSuchOption) -> click.UsageError:
+    group = error.ctx and error.ctx.command
+    if not isinstance(group, click.Group) or group.invoke_without_command:
+        return error
+    return click.UsageError(
+        f"{error.format_message()} Options and modules follow the command, as in "
+        "`timeball job list --url URL` or `timeball worker myapp.tasks`.",
+        error.ctx,
+    )
 
 
 def _load(entry: EntryPoint) -> click.Command:
@@ -121,7 +151,11 @@ def _missing(name: str, why: str) -> click.Command:
     )
 
 
-@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=LazyGroup,
+    epilog="Start with `timeball dev myapp.tasks`. Add --help to any command for more.",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(package_name="timeball", prog_name="timeball")
 def main() -> None:
     """Timeball, a replicated job scheduler: never early, milliseconds late, nothing lost."""

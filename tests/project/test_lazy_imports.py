@@ -33,13 +33,17 @@ assert client.messages.dead is client.messages.dead_letters
         ),
         ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
+        (
+            "from timeball.client.cli import main; main(['--help'], standalone_mode=False)",
+            [*WORKER, *SERVER, "timeball.bench", "timeball.client.cli.commands", "asyncio"],
+        ),
         ("from timeball.client.agents import checkpointed", [*WORKER, *SERVER, "pydantic"]),
         (
             "import timeball.cluster.cli.server",
             [*WORKER, "timeball.client.api", "cryptography.x509"],
         ),
     ],
-    ids=["submitter", "application", "job command", "worker command", "agents", "node"],
+    ids=["submitter", "application", "job command", "worker command", "help", "agents", "node"],
 )
 def test_a_program_does_not_import_what_it_does_not_use(program, forbidden):
     command = [sys.executable, "-P", "-c", f"{program}\nimport sys; print(*sys.modules)"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, get_args
 
@@ -15,6 +15,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli.context import connection_options, exit_on_error, require_utf8
+from timeball.client.cli.near_misses import synonyms
 from timeball.client.cli.options import (
     combined,
     duration_option,
@@ -260,7 +261,7 @@ def start_worker(
     if tasks:
         shared |= {"urls": connection, "queues": queues, "concurrency": slots, "health": health}
         shared["until_empty"] = until_empty
-        with exit_on_error(WorkerStartError):
+        with exit_on_error(WorkerStartError), _pointing_to_workers(modules):
             keywords = _task_keywords(given, quiet)
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
@@ -280,6 +281,22 @@ def start_worker(
     with exit_on_error(WorkerStartError), ExitStack() as stack:
         probe = _serve_health(health, stack) if health else None
         asyncio.run(_work(connection, served, runner, probe, drain_ms, until_empty, shared))
+
+
+@contextmanager
+def _pointing_to_workers(modules: Sequence[Source]) -> Iterator[None]:
+    """Explain `timeball worker list`, in which `list` is taken for a module."""
+    try:
+        yield
+    except WorkerStartError as error:
+        from timeball.client.cli.commands.workers import workers
+
+        word = str(modules[0]) if modules else ""
+        if isinstance(cause := error.__cause__, ModuleNotFoundError) and cause.name == word:
+            for name in (x for x in (word, *synonyms(word)) if x in workers.commands):
+                hint = f"Did you mean `timeball workers {name}`?"
+                raise WorkerStartError(f"{error}. {hint}") from cause
+        raise
 
 
 def _serve_health(address: str, stack: ExitStack) -> Probe:

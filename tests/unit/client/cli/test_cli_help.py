@@ -1,0 +1,84 @@
+"""The command line can be learned from its help, and from its response to a wrong command."""
+
+import re
+import sys
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from sitegen.cli_reference import walk
+from support.commands_on_files import timeball
+from timeball.client.cli import main
+
+
+def test_help_lists_every_command_on_one_line_in_small_sections():
+    text = CliRunner().invoke(main, ["--help"], terminal_width=78).stdout
+    sections = dict(re.findall(r"^(\S.*):\n((?:  .+\n)+)", text, re.MULTILINE))
+    del sections["Options"]
+    assert max(rows.count("\n") for rows in sections.values()) <= 10
+    assert "Other commands" not in sections
+    names = [row.split()[0] for row in "".join(sections.values()).splitlines()]
+    assert sorted(names) == main.list_commands(None)
+
+
+def test_no_summary_is_cut_off():
+    contexts = walk(click.Context(main, info_name="timeball"))
+    groups = [x.command_path.split()[1:] for x in contexts if isinstance(x.command, click.Group)]
+    assert [x for x in groups if re.search(r"[a-z,:)]\.\.\.", timeball(*x, "--help"))] == []
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("job logs 7", "execution logs"),
+        ("job log 7", "execution logs"),
+        ("execution cancel 7-1", "job cancel"),
+        ("schedule pause nightly", "job pause"),
+        ("schedule delete nightly", "job cancel"),
+        ("dead get 7", "execution get"),
+        ("job show 7", "job get"),
+        ("job 7", "job get"),
+        ("job lsit", "job list"),
+        ("queue get mail", "queue show"),
+        ("queue purge mail", "queue empty"),
+        ("dead retry", "dead replay"),
+        ("task run send", "task enqueue"),
+        ("workers stop w1", "workers terminate"),
+        ("workers shop.tasks", "worker"),
+        ("workers start", "worker"),
+        ("worker list --url http://127.0.0.1:1", "workers list"),
+        ("cluster start", "dev"),
+        ("cert isue", "cert issue"),
+        ("bench ui page", "bench ui pages"),
+        ("jobs", "job"),
+        ("jobs ls", "job list"),
+        ("jobs logs 7", "execution logs"),
+        ("list queues", "queue list"),
+        ("logs 7", "execution logs"),
+        ("enqueue send", "task enqueue"),
+        ("cancel 7", "job cancel"),
+        ("status", "cluster status"),
+        ("serve", "server"),
+        ("dlq list", "dead list"),
+        ("beat", "worker"),
+        ("help", "--help"),
+        ("version", "--version"),
+    ],
+)
+def test_a_near_miss_names_the_right_command_first(typed, meant, monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr("timeball.client.worker.hosting.run.configure_logging", lambda *_: None)
+    result = CliRunner().invoke(main, typed.split())
+    assert result.exit_code
+    assert f"Did you mean `timeball {meant}`" in result.stderr
+
+
+@pytest.mark.parametrize("typed", [["xyzzy"], ["job", "xyzzy"], [""], ["cert", "7"]])
+def test_a_word_that_resembles_nothing_gets_no_suggestion(typed):
+    assert timeball(*typed, code=2).endswith(f"No such command {typed[-1]!r}.")
+
+
+@pytest.mark.parametrize("typed", ["-A shop worker", "--url x job list", "job --json list"])
+def test_an_option_before_its_command_is_explained(typed):
+    assert "Options and modules follow the command" in timeball(*typed.split(), code=2)
