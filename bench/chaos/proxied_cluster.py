@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+from collections.abc import Callable
 from pathlib import Path
 
 from timeball.bench.chaos.proxy import Links
@@ -61,10 +62,10 @@ class ProxiedCluster(LocalCluster):
         """The node's own configuration."""
         return self.config.with_name(f"{self.config.stem}-{name}.toml")
 
-    async def start(self) -> None:
+    async def start(self, on_delay: Callable[[str], None] | None = None) -> None:
         """Start the proxies, then the nodes; see `LocalCluster.start`."""
         await self.links.start()
-        await super().start()
+        await super().start(on_delay)
 
     async def close(self) -> None:
         """Stop every node, then the proxies."""

@@ -22,8 +22,15 @@ import uvloop
 from msgspec.structs import replace
 
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
+from timeball.cluster.cli.dev_config import (
+    HTTP_PORT,
+    MAX_BASE_PORT,
+    RAFT_PORT_OFFSET,
+    prepare_config,
+    urls_at,
+)
 from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
-from timeball.cluster.dev.local_cluster import Companion, LocalCluster, NodeFailed, write_config
+from timeball.cluster.dev.local_cluster import BOOT_S, Companion, LocalCluster, NodeFailed
 from timeball.cluster.health.roster import JoinMarker
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.raft.config import RaftSettings
@@ -45,10 +52,6 @@ from timeball.cluster.server.node import Node
 from timeball.cluster.state.machine import StateMachine
 
 _log = logging.getLogger("timeball")
-
-NODES = ("a", "b", "c")
-HTTP_PORT = 7001
-RAFT_PORT_OFFSET = 100
 
 
 @click.command()
@@ -168,35 +171,27 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Command
 )
 @click.option(
     "--base-port",
-    type=click.IntRange(1, 65535 - RAFT_PORT_OFFSET - len(NODES)),
-    default=HTTP_PORT,
-    show_default=True,
-    help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
+    type=click.IntRange(1, MAX_BASE_PORT),
+    help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher. "
+    f"[default: as in the last run, or else {HTTP_PORT}]",
 )
 @reporting_errors()
-def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base_port: int) -> None:
+def dev(
+    worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base_port: int | None
+) -> None:
     """Run a three-node development cluster on this machine, until Ctrl-C.
 
     With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
     -- are passed to that worker.
     """
     data = data or Path("timeball-data", "sample" if sample else "")
-    http_ports = [base_port + place for place in range(len(NODES))]
-    raft_ports = [port + RAFT_PORT_OFFSET for port in http_ports]
     config = data / "timeball.toml"
     try:
-        if not config.exists():
-            write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
+        prepare_config(config, base_port)
         (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
         cluster = LocalCluster(config, check_host=True)
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
-    changed = cluster.settings.join  # by `timeball cluster add` or the like
-    if not changed and [node.http.port for node in cluster.settings.nodes] != http_ports:
-        detail = (
-            f"{config} was created with other ports; pass the same --base-port, or another --data"
-        )
-        raise CommandFailed(detail, EXIT_CONFIG)
     companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
     if worker_arguments:
         arguments = ("worker", "--reload", *worker_arguments)
@@ -243,12 +238,15 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
 
 
 async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
-    await cluster.start()
+    await cluster.start(lambda awaited: click.echo(f"still waiting for {awaited}"))
     click.echo(f"started {len(cluster.names)} nodes, with their data in {cluster.config.parent}")
     for name in cluster.names:
         click.echo(f"  {name}  {cluster.url(name)}  pid {cluster.pid(name)}")
     click.echo(f"web UI: {cluster.urls[0]}/ui/")
-    click.echo(f"leader: {await cluster.leader()}. Press Ctrl-C to stop.")
+    if set(cluster.urls).isdisjoint(urls_at(HTTP_PORT)):
+        click.echo("Programs look for a cluster on other ports. In their terminals, first run:")
+        click.echo(f"  export TIMEBALL_URLS={','.join(cluster.urls)}")
+    click.echo(f"leader: {await cluster.leader(BOOT_S)}. Press Ctrl-C to stop.")
     watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]
     await asyncio.gather(*watched)
 

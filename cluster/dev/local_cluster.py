@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import os
 import random
@@ -16,7 +17,7 @@ import signal
 import socket
 import ssl
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
@@ -25,13 +26,16 @@ import msgspec
 
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.cluster.config import ConfigError, Settings, load_settings
-from timeball.cluster.dev.timeouts import waiting_for
+from timeball.cluster.dev.timeouts import WaitTimedOut, waiting_for
 from timeball.cluster.maintenance.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 LOOPBACK = "127.0.0.1"
 START_S = 20.0
 """How long a cluster may take to elect a serving leader."""
+BOOT_S = 90.0
+"""The same for `start`, which includes the imports of all nodes on a machine that may be busy."""
+NOTICE_S = 10.0
 STOP_S = 10.0
 """How long a node may take to shut down before it is killed."""
 JOIN_S = 120.0
@@ -74,6 +78,17 @@ def free_ports(count: int) -> list[int]:
         if len(found) == count:
             return found
     raise OSError(f"fewer than {count} ports are free")
+
+
+def port_problem(host: str, port: int) -> str:
+    """Return why a node could not listen at an address, or ""."""
+    try:
+        socket.create_server((host, port)).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            return f"{host}:{port} is already in use"
+        return f"{host}:{port} cannot be used: {error.strerror}"
+    return ""
 
 
 def write_config(
@@ -234,17 +249,25 @@ class LocalCluster:
 
     # --- starting and stopping ---------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, on_delay: Callable[[str], None] | None = None) -> None:
         """Start every node and wait until all are ready.
 
         Raises ConfigError if a port is in use (another cluster would respond in place of this one),
-        NodeFailed if a node exits, and TimeoutError if one is not ready in time.
+        NodeFailed if a node exits, and TimeoutError if one is not ready in time. With `on_delay`
+        there is no time limit: it is called every `NOTICE_S` with what is still awaited.
         """
         self._check_ports()
         try:
             for name in self.names:
                 await self.start_node(name)
-            await self.wait_ready()
+            while True:
+                try:
+                    await self.wait_ready(timeout_s=NOTICE_S if on_delay else BOOT_S)
+                    break
+                except WaitTimedOut as error:
+                    if on_delay is None:
+                        raise
+                    on_delay(error.awaited)
             await self._wait_for_feature_level()
         except BaseException:
             await self.close()
@@ -267,12 +290,8 @@ class LocalCluster:
     def _check_ports(self) -> None:
         for node in self.settings.nodes:
             for kind, address in (("http", node.http), ("raft", node.raft)):
-                try:
-                    socket.create_server((address.host, address.port)).close()
-                except OSError as error:
-                    raise ConfigError(
-                        self.config, f"node {node.name}, {kind}", f"{address} is already in use"
-                    ) from error
+                if problem := port_problem(address.host, address.port):
+                    raise ConfigError(self.config, f"node {node.name}, {kind}", problem)
 
     async def start_node(self, name: str) -> None:
         """Start one node without waiting for it."""
@@ -359,8 +378,7 @@ class LocalCluster:
         await self.start_node(name)
         async with waiting_for(f"node {name} to get its vote", JOIN_S):
             while not any(one.name == name and one.votes for one in (await self.members()).members):
-                if not self.running(name):
-                    raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
+                self._require_running([name])
                 await asyncio.sleep(5 * POLL_S)
             await self.wait_ready([name], JOIN_S)
 
@@ -431,13 +449,18 @@ class LocalCluster:
             log = f"its log ends with: {last}" if last else "its log is empty: is the machine busy?"
             return f"node {name} to be ready; {log}"
 
+        names = self.names if names is None else names
         async with waiting_for(awaited, timeout_s):
-            for name in self.names if names is None else names:
+            for name in names:
                 while not (await self.is_ready(name) or await self._needs_time_repair(name)):
-                    if not self.running(name):
-                        raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
+                    self._require_running(names)  # this one may be waiting for the others
                     await asyncio.sleep(POLL_S)
         await self.leader(timeout_s)
+
+    def _require_running(self, names: Sequence[str]) -> None:
+        for name in names:
+            if not self.running(name):
+                raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
 
     async def _needs_time_repair(self, name: str) -> bool:
         """Such a node never gets ready by itself, and has to keep running to be repaired."""

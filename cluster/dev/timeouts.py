@@ -13,6 +13,8 @@ T = TypeVar("T")
 class WaitTimedOut(TimeoutError):
     """Something did not happen in time."""
 
+    awaited = ""
+
 
 @asynccontextmanager
 async def waiting_for(what: str | Callable[[], str], timeout_s: float) -> AsyncIterator[None]:
@@ -26,7 +28,9 @@ async def waiting_for(what: str | Callable[[], str], timeout_s: float) -> AsyncI
             raise
         which = f"timed out after {timeout_s:g} s" if limit.expired() else "a request timed out"
         awaited = what if isinstance(what, str) else what()
-        raise WaitTimedOut(f"{which} waiting for {awaited}") from error
+        timed_out = WaitTimedOut(f"{which} waiting for {awaited}")
+        timed_out.awaited = awaited
+        raise timed_out from error
 
 
 async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:

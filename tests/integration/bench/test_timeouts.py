@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import functools
 import re
 from pathlib import Path
 
@@ -12,7 +11,6 @@ from click.testing import CliRunner
 
 from timeball.bench.cli import bench
 from timeball.bench.harness.console import run_or_exit
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parents[3]
 LIMIT = r"asyncio\.(timeout|wait_for)"
@@ -22,8 +20,7 @@ LIMIT = r"asyncio\.(timeout|wait_for)"
 def test_benchmark_names_the_node_that_did_not_start_in_time(
     command: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    impatient = functools.partialmethod(LocalCluster.wait_ready, timeout_s=0)
-    monkeypatch.setattr(LocalCluster, "wait_ready", impatient)
+    monkeypatch.setattr("timeball.cluster.dev.local_cluster.BOOT_S", 0)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     result = CliRunner().invoke(bench, [command])
     assert result.exit_code == 1

@@ -19,4 +19,12 @@ RULES = (
         "None",
         ["test_data_directory_that_an_earlier_release_left_unexpanded_is_still_used"],
     ),
+    Mutant(
+        "dev-moves-a-running-cluster",
+        "`timeball dev` does not change the configuration of nodes that run.",
+        "cluster/cli/dev_config.py::prepare_config",
+        "_require_stopped(settings)",
+        "pass",
+        ["test_the_ports_of_a_running_dev_cluster_are_not_changed"],
+    ),
 )
