@@ -24,13 +24,14 @@ from timeball.client.compatibility.older_servers import (
     without_apps,
 )
 from timeball.client.definitions.times import Duration, Time, duration_ms, query_value
-from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
+from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest, Unavailable
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
 from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target
 from timeball.client.transport.http import HttpTransport
+from timeball.client.transport.outage import drop_frames
 from timeball.client.transport.scopes import PerProcess, running_loop
 from timeball.client.transport.sse import StreamTransport
 
@@ -289,6 +290,9 @@ class BaseClient:
         steps = flow(call, route.policy, limit_ms, self.attempt_timeout_ms)
         try:
             return await transport.drive(steps)
+        except Unavailable as error:
+            drop_frames(error)
+            raise
         except InvalidRequest as error:
             explain_newer_options(error)
             body = comparing_headers(call.body, error) or without_apps(call.body, error)

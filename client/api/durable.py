@@ -20,6 +20,7 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
 from timeball.client.messages import Consistency
 from timeball.client.messages.durable import RANDOM_ID_PREFIX
+from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, Repeat, encode_batches, encode_request
 from timeball.client.transport.sse import NOT_ENDED, follow_stream
 
@@ -323,6 +324,8 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         limit_ms = None if wait_ms is None else max(duration_ms(wait_ms, "wait_ms"), 0)
         deadline_ms = self._policy.now_ms() + limit_ms if limit_ms else None
         waits, has_ended = bool(follow) and limit_ms != 0, False
+        if waits:
+            guards.before_wait()
         execution_id = await self._execution_id(execution_id)
         query = {"after": after or "", "follow": str(waits).lower(), "encoding": "msgpack"}
         if self.read_your_writes and self.seen_index:

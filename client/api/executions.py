@@ -16,6 +16,7 @@ from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
+from timeball.client.transport import guards
 from timeball.client.transport.flow import HttpCall, encode_request, pausing
 
 T = TypeVar("T")
@@ -216,6 +217,8 @@ class ExecutionCalls(StoreCalls):
     ) -> T:
         """Read a resource until it has ended or `wait_ms` has passed."""
         by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+        if guards.BEFORE_WAIT and wait_ms:
+            guards.before_wait()
         polls = self._long_polls.get()
         early_returns = 0
         max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test

@@ -30,9 +30,11 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.definitions.times import Duration
+from timeball.client.errors import Unavailable
 from timeball.client.runtime.running import Watch, watch_for_call, watching
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
+from timeball.client.transport.outage import drop_frames
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,7 +58,11 @@ def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return a method of `SyncClient` with the name, docstring and signature of one of `Client`."""
 
     def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
-        return client._invoke(method, args, kwargs)
+        try:
+            return client._invoke(method, args, kwargs)
+        except Unavailable as error:
+            drop_frames(error)
+            raise
 
     call.__name__, call.__doc__ = method.__name__, method.__doc__
     vars(call)["__signature__"] = inspect.signature(method)

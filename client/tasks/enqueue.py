@@ -8,11 +8,13 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
+from timeball.client.errors import Unavailable
 from timeball.client.hooks.enqueue import OutgoingCall, send_prepared
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.outbox import destination
 from timeball.client.tasks.app_middleware import around_create
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
+from timeball.client.transport.outage import drop_frames
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -62,7 +64,11 @@ class EnqueueMethods(Generic[P, R]):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
-        return _once(self).submit(self._sync_client(), *args, **kwargs)
+        try:
+            return _once(self).submit(self._sync_client(), *args, **kwargs)
+        except Unavailable as error:
+            drop_frames(error)
+            raise
 
     @overload
     async def aenqueue(
@@ -72,7 +78,11 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[R]: ...
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        return await _once(self).submit(await self._client(), *args, **kwargs)
+        try:
+            return await _once(self).submit(await self._client(), *args, **kwargs)
+        except Unavailable as error:
+            drop_frames(error)
+            raise
 
     @overload
     def enqueue_many(

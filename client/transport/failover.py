@@ -24,6 +24,7 @@ and request id as the first attempt.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Sequence
 from random import Random
 from typing import NamedTuple
@@ -111,6 +112,8 @@ class Nodes:
         self.urls = tuple(dict.fromkeys(urls))
         self.preferred = self.urls[0]
         self.leader = ""
+        self.next_notice_ms = -math.inf
+        """When a call may next log that no node responds; see `Outage`."""
         self._avoided_until_ms: dict[str, int] = {}
         self._avoided_for_ms = 0
         self._silent, self._silent_until_ms = "", 0

@@ -23,6 +23,7 @@ from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Probl
 from timeball.client.messages.validation import explain_encoding
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
+from timeball.client.transport.outage import Outage
 
 T = TypeVar("T")
 
@@ -197,6 +198,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     error: errors.TimeballError | None = None
     untrusted: errors.TimeballError | None = None
     responded: errors.TimeballError | None = None
+    outage: Outage | None = None
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
         attempt_ms = min(attempt_limit_ms, left_ms)
@@ -223,6 +225,8 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         if failure is None:
             assert isinstance(reply, Reply)
             raise _rejection_error(with_key_hint(error, policy), reply, attempts, call)
+        outage = outage or Outage(nodes, now_ms, deadline_ms, policy.seen.value > 0)
+        outage.record(attempts.url, failure)
         now_ms = policy.now_ms()
         if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
             error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
@@ -253,7 +257,9 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
             call.on_lost()
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
         if following is None or call.once or (is_full and not call.waits_for_room):
-            raise _exhausted_error(with_last_response(error, responded), attempts, call)
+            error = outage.explained(with_last_response(error, responded))
+            raise _exhausted_error(error, attempts, call)
+        outage.before(following, now_ms)
         if following.pause_ms:
             yield Pause(following.pause_ms)
             now_ms = policy.now_ms()
@@ -423,7 +429,8 @@ def _exhausted_error(
     elif kind is errors.OutcomeUnknown:
         kind = errors.Unavailable
     last = kind(message, retry_after_ms=error.retry_after_ms, leader=error.leader)
-    last.__cause__ = error
+    if kind is not type(error):  # otherwise it would only repeat the message
+        last.__cause__ = error
     return last
 
 

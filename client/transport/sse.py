@@ -29,6 +29,7 @@ from timeball.client.transport.flow import (
     with_key_hint,
     with_last_response,
 )
+from timeball.client.transport.outage import Outage
 
 T = TypeVar("T")
 
@@ -259,6 +260,7 @@ async def open_stream(
         request.headers["Authorization"] = policy.authorization
     gone: dict[str, errors.EventsGone] = {}
     responded: errors.TimeballError | None = None
+    outage = Outage(nodes, deadline_ms - timeout_ms, deadline_ms, policy.seen.value > 0)
     while True:
         limit_ms = max(1, min(request.timeout_ms, deadline_ms - now_ms()))
         send = request._replace(
@@ -282,11 +284,14 @@ async def open_stream(
             failure = FailureKind.BEHIND
         if failure is None:
             raise with_key_hint(error, policy)
+        outage.record(attempts.url, failure)
         following = attempts.after(
             failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
         )
         if following is None:
-            raise _longest_history(gone) if gone else with_last_response(error, responded)
+            error = outage.explained(with_last_response(error, responded))
+            raise _longest_history(gone) if gone else error
+        outage.before(following, now_ms())
         if following.pause_ms:
             await transport.drive(pausing(following.pause_ms))
 

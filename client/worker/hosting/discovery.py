@@ -27,6 +27,7 @@ from timeball.client.tasks.definition import recording_definitions
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.worker.hosting.hooks import Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
+from timeball.client.worker.hosting.slow_start import explaining_delay
 
 log = logging.getLogger("timeball.worker")
 
@@ -92,6 +93,7 @@ class Discovered:
         return [task for task in self.tasks if not queues or task.queue in queues]
 
 
+@explaining_delay("importing the tasks", 'move the call under `if __name__ == "__main__":`')
 def discover(
     sources: Sequence[Source], *, allow_empty: bool = False, queues: Sequence[str] = ()
 ) -> Discovered:

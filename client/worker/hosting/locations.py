@@ -12,6 +12,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from types import FrameType
 
 _LIBRARIES = (
     *(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")),
@@ -42,6 +43,11 @@ def location_of_error(error: BaseException) -> str:
         return location(error.filename, error.lineno)
     frames = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
     return innermost(frames)
+
+
+def location_of_frame(frame: FrameType | None) -> str:
+    """Like `location_of_error`, for a running frame and its callers."""
+    return innermost([(one.filename, one.lineno or 0) for one in traceback.extract_stack(frame)])
 
 
 def innermost(frames: list[tuple[str, int]]) -> str:

@@ -20,7 +20,6 @@ import os
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -33,8 +32,9 @@ from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
 from timeball.client.worker.hosting.link import EXIT_S, Abandoned, Status, SupervisorLink
-from timeball.client.worker.hosting.locations import innermost, summary
+from timeball.client.worker.hosting.locations import location_of_frame, summary
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
+from timeball.client.worker.hosting.slow_start import explaining_delay
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.hosting.until_empty import stop_when_empty
 from timeball.client.worker.session import Session
@@ -100,6 +100,7 @@ class HostedWorker(Worker):
         self._declarer.max_claim_delay_s = MAX_CLAIM_DELAY_S
         session = super()._start()
         urls = self.client.connection_settings.urls
+        self.client._policy.nodes.next_notice_ms = math.inf  # the worker logs outages itself
         readiness = asyncio.create_task(log_readiness(session, self.name, urls))
         session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:
@@ -317,8 +318,10 @@ class WorkerProcess:
         self._starting = asyncio.current_task()
         try:
             for hook in hooks:
+                activity = f"running the start-up hook {_name(hook)}"
                 try:
-                    await call_hook(hook)
+                    with explaining_delay(activity, "call the task's function directly"):
+                        await call_hook(hook)
                 except (Exception, SystemExit) as error:
                     detail = f"the start-up hook {_name(hook)} failed: {summary(error)}"
                     raise WorkerStartError(detail) from error
@@ -391,12 +394,12 @@ class ExitDeadline:
 
 def _describe_threads() -> str:
     """Name the threads that keep the interpreter from exiting, and where each one is."""
-    frames, found = sys._current_frames(), []
-    for thread in threading.enumerate():
-        if not thread.daemon and (frame := frames.get(thread.ident or 0)) is not None:
-            stack = [(one.filename, one.lineno or 0) for one in traceback.extract_stack(frame)]
-            found.append(f"thread {thread.name!r} is at {innermost(stack)}")
-    return ", ".join(found)
+    frames = sys._current_frames()
+    return ", ".join(
+        f"thread {thread.name!r} is at {location_of_frame(frame)}"
+        for thread in threading.enumerate()
+        if not thread.daemon and (frame := frames.get(thread.ident or 0)) is not None
+    )
 
 
 class Recycler:

@@ -275,3 +275,8 @@ def test_halving_isolates_each_bad_item_and_keeps_the_order() -> None:
         if not (bad.intersection(part) and parts.halve(part)):
             sent.append(list(part))
     assert sent == [[0, 1], [2], [3], [4, 5], [6], [7]]
+
+
+def test_an_election_is_not_reported_as_a_missing_cluster(caplog) -> None:
+    assert Drive(CREATE, *[REFUSED, problem("no-leader", 503)] * 10, DONE).now_ms > 2_000
+    assert caplog.messages == []

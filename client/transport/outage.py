@@ -1,0 +1,57 @@
+"""Tells the user that no node responds: in the log while a call retries, and in its error."""
+
+from __future__ import annotations
+
+import logging
+
+from timeball.client import errors
+from timeball.client.transport.failover import FailureKind, NextAttempt, Nodes
+
+log = logging.getLogger("timeball.client")
+
+_NOTICE_AFTER_MS, _NOTICE_INTERVAL_MS = 1_000, 30_000
+_SILENT = (FailureKind.UNREACHABLE, FailureKind.BROKEN, FailureKind.TIMED_OUT)
+
+
+def drop_frames(error: errors.Unavailable) -> None:
+    """Shorten a traceback before a bare `raise`. The client's frames do not explain an outage."""
+    error.__traceback__ = None
+
+
+class Outage:
+    """Follows the failed attempts of one call. It says nothing once any node has responded."""
+
+    def __init__(self, nodes: Nodes, began_ms: int, deadline_ms: int, was_connected: bool) -> None:
+        self._nodes = nodes
+        self._notice_ms = began_ms + _NOTICE_AFTER_MS
+        self._deadline_ms = deadline_ms
+        self._was_connected = was_connected
+        self._untried = set(nodes.urls)
+        self._is_silent = True
+
+    def record(self, url: str, failure: FailureKind) -> None:
+        """Record a failed attempt."""
+        self._untried.discard(url)
+        self._is_silent &= failure in _SILENT
+
+    def before(self, following: NextAttempt, now_ms: int) -> None:
+        """Log the outage, unless the call is young, or about to raise, or another call has."""
+        is_due = now_ms + following.pause_ms >= max(self._notice_ms, self._nodes.next_notice_ms)
+        left_ms = self._deadline_ms - now_ms
+        if is_due and left_ms > _NOTICE_AFTER_MS and (advice := self._advice()):
+            self._nodes.next_notice_ms = now_ms + _NOTICE_INTERVAL_MS
+            log.warning("%s. Retrying for up to %.0f s", advice, left_ms / 1_000)
+
+    def explained(self, error: errors.TimeballError) -> errors.TimeballError:
+        """Add the remedy to the last attempt's error, if the client has never reached a node."""
+        if self._was_connected or not (advice := self._advice()):
+            return error
+        return errors.Unavailable(f"{advice}. Last attempt: {error.detail}")
+
+    def _advice(self) -> str:
+        if self._untried or not self._is_silent:
+            return ""
+        remedy = "start a local cluster with `timeball dev`, or check the URLs (TIMEBALL_URLS)"
+        if self._was_connected:
+            remedy = "check that the cluster still runs"
+        return f"No Timeball node responds at {', '.join(self._nodes.urls)}; {remedy}"
