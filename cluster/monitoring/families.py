@@ -83,6 +83,11 @@ class BatchHistogram(Collector):
         if len(self._buffer) >= _BUFFERED:
             self._flush()
 
+    def totals(self) -> tuple[int, float]:
+        """Return the number of values, and their sum in milliseconds."""
+        self._flush()
+        return sum(self._counts), self._sum_ms
+
     def lines(self, labels: str) -> Iterator[str]:
         """Yield the samples in the text format; `labels` is one or more escaped `name="value"`."""
         self._flush()

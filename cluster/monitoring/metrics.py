@@ -186,7 +186,7 @@ class DispatchInstruments(Instruments):
         self._activity = activity
         self._views = views
         self.tasks = TaskActivity()
-        self._fire_lag = BatchHistogram(
+        self.fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
             "Time from an execution's due time until the claim response with its lease, in seconds",
             LAG_BUCKETS_S,
@@ -197,7 +197,7 @@ class DispatchInstruments(Instruments):
             "sent, in seconds",
             LAG_BUCKETS_S,
         )
-        registry.register(self._fire_lag)
+        registry.register(self.fire_lag)
         registry.register(self._wheel_lag)
         counted = partial(Counter, namespace="timeball", registry=registry)
         self._leases = {what: counted(*described) for what, described in _LEASE_COUNTERS.items()}
@@ -216,7 +216,7 @@ class DispatchInstruments(Instruments):
 
     def observe_claim(self, queue: str, lag_ms: int, count: int) -> None:
         """Record the fire lag of delivered executions."""
-        self._fire_lag.observe_ms(lag_ms, count)
+        self.fire_lag.observe_ms(lag_ms, count)
         try:
             self._activity.observe_lag(queue, lag_ms, count)
         except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch

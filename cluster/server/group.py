@@ -108,6 +108,8 @@ class RaftGroup(StateObserver):
         """Whether this node is the leader and its dispatcher is running."""
         self.state = StateMachine()
         self._memory = memory
+        self.refusals = 0
+        """How many requests were refused because of congestion."""
         self.consensus: Member
         if member is not None:
             self.consensus = member(self.state)
@@ -214,7 +216,7 @@ class RaftGroup(StateObserver):
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
             take_snapshot=self.consensus.take_snapshot,
-            congested=lambda: self.commit.congested,
+            congested=self._refuses_new_work,
             serving=lambda: self.serving,
             ready=lambda: self.ready,
             log_time=self.log_time,
@@ -297,6 +299,12 @@ class RaftGroup(StateObserver):
         if self.log_time.problem is not None:
             return False
         return self.serving if self.consensus.role == "leader" else self.leader_url() is not None
+
+    def _refuses_new_work(self) -> bool:
+        if not self.commit.congested:
+            return False
+        self.refusals += 1
+        return True
 
     def has_space(self) -> bool:
         """Return whether this node has enough free disk space to lead."""

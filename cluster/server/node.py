@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import random
 import socket
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -28,6 +30,8 @@ from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
 from timeball.cluster.derived.failures import DerivedViews
 from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.health.bottlenecks import read_cpu_time
+from timeball.cluster.health.overload import OverloadMonitor, Reading
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
@@ -228,6 +232,7 @@ class Node:
             self.signing_keys.start()
         self.stalls.start(asyncio.get_running_loop())
         self.clocks.start(asyncio.get_running_loop())
+        self.watch_load()
         _log.info(
             "node %s is listening on %s (version: %s, core: %s, allocator: %s)",
             self.me.name,
@@ -238,6 +243,22 @@ class Node:
         )
         if self._exposure is not None:
             _log.warning("%s", self._exposure)
+
+    def watch_load(self) -> None:
+        """Report from now on if the node falls behind. This reads the real process's CPU time."""
+        clock = asyncio.get_running_loop().time
+        monitor = OverloadMonitor(build_info.core(), clock, self._read_load)
+        self.group.consensus.observe_fsync.append(monitor.syncs_s.append)
+        self.group.roster.health.sources.append(monitor.problems)
+
+    def _read_load(self) -> Reading:
+        consensus = self.group.consensus
+        return Reading(
+            read_cpu_time(os.getpid(), time.process_time()),
+            self.group.refusals,
+            *self.metrics.dispatch.fire_lag.totals(),
+            consensus.known_commit_index - consensus.applied_index,
+        )
 
     async def run(self) -> int:
         """Serve until the node is stopped or halts. Returns the exit code."""

@@ -53,6 +53,7 @@ _PROBLEM_TITLES = {
     "disk_full": "The disk of node {} is full",
     "disk_low": "Node {} is low on disk space",
     "http_address": "The HTTP address of node {} does not work",
+    "overload": "Node {} is falling behind",
     "signing_keys": "Node {} cannot load the keys for single sign-on",
     "snapshot": "Node {} cannot write a snapshot",
     "tls_files": "Node {} cannot load its TLS files",

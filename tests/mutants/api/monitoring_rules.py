@@ -6,6 +6,14 @@ ACTIVITY = "cluster/monitoring/activity.py"
 
 RULES = (
     Mutant(
+        "refusals-are-not-counted",
+        "A node that keeps refusing jobs is in the attention list.",
+        "cluster/server/group.py::RaftGroup._refuses_new_work",
+        "self.refusals += 1",
+        "pass",
+        ["test_interpreted_leader_that_keeps_refusing_jobs_is_reported"],
+    ),
+    Mutant(
         "a-derived-view-halts-the-node",
         "An exception in a derived view does not halt the node.",
         "cluster/derived/failures.py::_Contained.on_applied",

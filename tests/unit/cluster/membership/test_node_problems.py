@@ -1,6 +1,7 @@
-"""A follower's own problems reach the status, the attention list and the notification rules."""
+"""A node's own problems reach the status, the attention list and the notification rules."""
 
 import asyncio
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -10,6 +11,10 @@ from support.raft_harness import virtual
 from timeball.client import Notification, NotificationCondition, NotificationJob, Success
 from timeball.client.cli import health
 from timeball.client.cli.commands.cluster import _text
+from timeball.cluster.health.bottlenecks import CpuTime
+from timeball.cluster.monitoring import build_info
+from timeball.cluster.raft.errors import Overloaded
+from timeball.cluster.server import node
 from timeball.cluster.tls import node_tls, pem
 from timeball.cluster.tls.authority import Authority
 
@@ -128,3 +133,23 @@ async def test_follower_that_is_low_on_disk_space_notifies(growing):
         assert f"node {follower.me.name}: it is low on disk space" in fired.examples[0].message
         (finding,) = (await client.findings()).findings
         assert finding.title == f"Node {follower.me.name} is low on disk space"
+
+
+@virtual
+async def test_interpreted_leader_that_keeps_refusing_jobs_is_reported(growing, monkeypatch):
+    async with growing() as nodes:
+        client, _ = await watch(nodes)
+        leader = await nodes.serving()
+        monkeypatch.setattr(build_info, "core", lambda: "interpreted")
+        monkeypatch.setattr(node, "read_cpu_time", lambda *_: CpuTime(nodes.loop.time(), 0))
+        leader.watch_load()
+        for _ in range(6):
+            with monkeypatch.context() as patch:
+                patch.setattr(leader.group, "commit", SimpleNamespace(congested=True))
+                with pytest.raises(Overloaded):
+                    leader.group.services.require_capacity()
+            await asyncio.sleep(1)
+        text = "refused new jobs, because the core is interpreted and no CPU was left"
+        await assert_reported(client, leader.me.name, text, degraded=False)
+        (finding,) = (await client.findings()).findings
+        assert finding.title == f"Node {leader.me.name} is falling behind"
