@@ -10,6 +10,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Awaitable, Collection, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, count, pairwise, product
 from pathlib import Path
 
@@ -162,9 +163,17 @@ class Trial:
             for change in CHANGES:
                 await asyncio.sleep(self._pause_s)
                 await in_time(f"the change {change}", self._change(change), LIMIT_S)
+                await self._show_overloads(client)
             await asyncio.sleep(self._pause_s)
             load.cancel()
         self._report.jobs_per_s = round(self._report.jobs / (time.monotonic() - began))
+
+    async def _show_overloads(self, client: Client) -> None:
+        with suppress(TimeballError):
+            for problem in (await client.cluster()).problems:
+                if problem.kind == "overload":
+                    missed = f"Node {problem.node} missed {self._rate:,} jobs a second"
+                    self._show(f"{missed}: {problem.text}.")
 
     async def _submit(self, client: RecordingClient, calls: asyncio.TaskGroup) -> None:
         """This is an open loop: a slow response does not delay the next request."""

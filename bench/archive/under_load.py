@@ -16,6 +16,7 @@ from timeball.bench.harness.probes import children_of, read_usage
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Driver
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, fire_lag_figures
+from timeball.bench.load.verdict import show_miss
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -33,7 +34,10 @@ async def overhead(options: scenarios.Options, pairs: int, root: Path, show: Sho
     for number in range(2 * pairs):
         archive = number % 4 in (1, 2)  # neither always goes first
         (directory := root / str(number)).mkdir()
-        figures, _ = await scenarios.fire_lag(directory, replace(options, archive=archive), show)
+        figures, observed = await scenarios.fire_lag(
+            directory, replace(options, archive=archive), show
+        )
+        show_miss(figures, observed, show)
         runs[archive].append(figures)
         shutil.rmtree(directory)
     every = runs[False] + runs[True]
@@ -60,6 +64,7 @@ async def soak(options: scenarios.Options, max_mib: int, root: Path, show: Show)
         async with running(_sample(driver.cluster, options, samples)):
             observed = await scenarios.observe_fire_lag(driver, options)
         figures, view = fire_lag_figures(observed, driver), (await driver.view()).archive
+    show_miss(figures, observed, show)
     assert view is not None
     violations = [name for name in MUST_BE_ZERO if figures[name]]
     if view.state != "complete" or view.detail:

@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 TICKS_S = os.sysconf("SC_CLK_TCK")
 COMMIT = "timeball_commit_seconds"
+JOURNAL_SYNC = "timeball_journal_sync_seconds"
 WHEEL_LAG = "timeball_wheel_lag_seconds"
 LOOP_STALL = "timeball_loop_stall_seconds"
 LONGEST_STALL = "timeball_loop_stall_seconds_max"
@@ -128,11 +129,22 @@ class Buckets:
             if key.startswith(prefix)
         }
         self._cumulated = sorted(counts.items())
+        self._sum_s = after.get(f"{name}_sum", 0.0) - before.get(f"{name}_sum", 0.0)
 
     @property
     def count(self) -> float:
         """Observations between the scrapes."""
         return self._cumulated[-1][1] if self._cumulated else 0.0
+
+    @property
+    def mean_ms(self) -> float:
+        """The exact mean; 0 without observations."""
+        return 1000 * self._sum_s / self.count if self.count else 0.0
+
+    @property
+    def exceeded_ms(self) -> float:
+        """The highest bound that an observation exceeded; 0 if there is none."""
+        return 1000 * max((bound for bound, n in self._cumulated if n < self.count), default=0.0)
 
     def bound_ms(self, percentile: float) -> float | None:
         """The upper bound of the bucket that holds the percentile: it was at most this."""

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 import msgspec
@@ -15,19 +15,22 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from timeball.bench.harness.compiler import compiler_problem
 from timeball.bench.harness.console import EXIT_BROKEN, Show, progress_printer, run_in_directory
+from timeball.bench.load import headline as headlines
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed
 from timeball.bench.load.plan import ClientKind, Mode
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, violations
+from timeball.bench.load.verdict import Result, judge
 from timeball.bench.load.wheel_benchmark import compare_wheels
 from timeball.client.cli.options import combined, flag, option
+from timeball.cluster.health.bottlenecks import INSTALL_COMPILED
 
-Measure = Callable[
-    [Path, scenarios.Options, Show], Coroutine[Any, Any, Figures | tuple[Figures, Observed]]
-]
+T = TypeVar("T")
+Measure = Callable[[Path, scenarios.Options, Show], Coroutine[Any, Any, T]]
 
 _JSON_ONLY = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 
@@ -40,9 +43,8 @@ def bench() -> None:
     """
 
 
-_rate = option(
-    "--rate", "Executions due per second.", click.FloatRange(1, 1_000_000), default=1_000.0
-)
+_RATES = click.FloatRange(1, 1_000_000)
+_rate = option("--rate", "Executions due per second.", _RATES, default=1_000.0)
 _seconds = option(
     "--seconds", "Duration of the measurement.", click.FloatRange(0.5, 86_400), default=10.0
 )
@@ -152,14 +154,14 @@ _p99 = option(
 _from = option(
     "--from",
     "First rate to try, in executions per second.",
-    click.FloatRange(1, 1_000_000),
+    _RATES,
     to="lowest",
     default=10_000.0,
 )
 _to = option(
     "--to",
     "Highest rate to try, in executions per second.",
-    click.FloatRange(1, 1_000_000),
+    _RATES,
     to="highest",
     default=60_000.0,
 )
@@ -176,6 +178,18 @@ _client_options = combined(_client, _concurrency)
 _search = combined(_p99, _from, _to, _seconds, _warmup, _generators, _client_options)
 
 
+@bench.command()
+@option("--rate", "Executions due per second.", _RATES, default=headlines.RATE)
+@combined(_seconds, _warmup, _client, _plot_file, _json_file)
+def headline(**given: Any) -> None:
+    """Check that this machine holds 10,000 jobs a second, with a p99 fire lag of at most 100 ms.
+
+    If it does not, say why, and lower the rate until it is held. `make bench` compiles the core
+    and runs this.
+    """
+    _run("Headline", headlines.headline, rows=headlines.summary, **given)
+
+
 @bench.command("fire-lag")
 @combined(_open_loop, _pending, _client_options, _kill, _snapshot, _secure, _archive)
 @combined(_batch_task, _limit_keys, _limit_backlog, _urls, _plot_file, _json_file)
@@ -184,7 +198,7 @@ def fire_lag(**given: Any) -> None:
 
     With --client library, the lag ends when the task's function starts.
     """
-    _run("Fire lag", scenarios.fire_lag, **given)
+    _run("Fire lag", _at_rate(scenarios.fire_lag), **given)
 
 
 @bench.command()
@@ -210,21 +224,24 @@ def overload(held: float | None, **given: Any) -> None:
 @combined(_executions, _submitters, _batch, _urls, _json_file)
 def submit(**given: Any) -> None:
     """Measure how many jobs per second can be created."""
-    _run("Submit", scenarios.submit, **given)
+    verdict = "Created {jobs_per_s} jobs a second, and refused {refused} jobs."
+    _run("Submit", _stating(verdict, scenarios.submit), **given)
 
 
 @bench.command()
 @combined(_executions, _workers, _batch, _claim_size, _urls, _json_file)
 def claim(**given: Any) -> None:
     """Measure how many executions per second can be claimed from a backlog."""
-    _run("Claim", scenarios.claim, **given)
+    verdict = "Leased {leases_per_s} jobs a second from a backlog."
+    _run("Claim", _stating(verdict, scenarios.claim), **given)
 
 
 @bench.command()
 @combined(_executions, _workers, _batch, _claim_size, _urls, _json_file)
 def burst(**given: Any) -> None:
     """Make all executions due at the same time, and measure how long delivering them takes."""
-    _run("Burst", scenarios.burst, **given)
+    verdict = "Delivered {executions} jobs that were due at once within {all_in_hands_ms} ms."
+    _run("Burst", _stating(verdict, scenarios.burst), **given)
 
 
 @bench.command()
@@ -239,7 +256,7 @@ def burst(**given: Any) -> None:
 @combined(_open_loop, _plot_file, _json_file)
 def scale(**given: Any) -> None:
     """Measure memory, fire lag, snapshots and restarts with many pending executions."""
-    _run("Scale", scenarios.scale, **given)
+    _run("Scale", _at_rate(scenarios.scale), **given)
 
 
 @bench.command()
@@ -247,7 +264,7 @@ def scale(**given: Any) -> None:
 def failover(**given: Any) -> None:
     """Kill the leader repeatedly (by default every 10 s), and measure the gaps in delivery."""
     given["kill_leader_every_s"] = given["kill_leader_every_s"] or 10.0
-    _run("Fail-over", scenarios.failover, **given)
+    _run("Fail-over", _at_rate(scenarios.failover), **given)
 
 
 @bench.command()
@@ -263,15 +280,35 @@ def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
     """Compare the timing wheel with a heap and a sorted list. Starts no cluster."""
     with progress_printer() as show:
         figures = compare_wheels(entries, show)
-    _finish("Wheel", figures, json_path)
+    _finish("Wheel", figures, figures, json_path)
+
+
+def _at_rate(measure: Measure[tuple[Figures, Observed]]) -> Measure[Result]:
+    """Give a scenario the verdict on whether it held its rate."""
+
+    async def judged(directory: Path, options: scenarios.Options, show: Show) -> Result:
+        return judge(*await measure(directory, options, show))
+
+    return judged
+
+
+def _stating(verdict: str, measure: Measure[Figures]) -> Measure[Result]:
+    """Give a scenario that has no target rate a verdict, which is a template of its figures."""
+
+    async def stated(directory: Path, options: scenarios.Options, show: Show) -> Result:
+        figures = await measure(directory, options, show)
+        return Result(verdict.format_map({x: _text(figures[x]) for x in figures}), figures)
+
+    return stated
 
 
 def _run(
     title: str,
-    measure: Measure,
+    measure: Measure[Result],
     json_path: Path | None,
     plot_path: Path | None = None,
     urls: str = "",
+    rows: Callable[[Figures], Figures] = dict,
     **given: Any,
 ) -> None:
     """Check the options, measure, and report. A plot shows a run's lags, or else overload."""
@@ -288,18 +325,39 @@ def _run(
     if options.client == "raw" and options.batch_task:
         raise click.UsageError("--batch-task requires --client library")
     result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))
-    figures, observed = result if isinstance(result, tuple) else (result, None)
-    try:
-        if plot_path is not None and observed is not None:
-            plot(figures, observed, plot_path)
-        elif plot_path is not None:
-            plot_overload(figures, plot_path)
-    except PlotUnavailable as error:
-        click.echo(f"No plot: {error}", err=True)
-    _finish(title, figures, json_path)
+    figures, shown = result.figures, rows(result.figures)
+    if plot_path is not None:
+        try:
+            if result.observed is None:
+                plot_overload(figures, plot_path)
+            else:
+                plot(figures, result.observed, plot_path)
+            shown["plot"] = str(plot_path)
+        except (PlotUnavailable, OSError) as error:
+            click.echo(f"No plot: {error}", err=True)
+    _print_verdict(result, is_local=not options.urls, to_stderr=str(json_path) == "-")
+    _finish(title, figures, shown, json_path)
 
 
-def _finish(title: str, figures: Figures, json_path: Path | None) -> None:
+def _print_verdict(result: Result, *, is_local: bool, to_stderr: bool) -> None:
+    """A broken guarantee takes the place of any verdict on speed."""
+    figures, say = result.figures, partial(click.secho, err=to_stderr)
+    if broken := violations(figures):
+        counts = ", ".join(f"{figures[name]:,} {name.replace('_', ' ')}" for name in broken)
+        say(f"Broke a guarantee: {counts}.", fg="red", bold=True)
+        return
+    say(result.verdict, fg="yellow" if result.missed else "green", bold=True)
+    if figures["versions"]["core"] != "interpreted":
+        return
+    if is_local and (problem := compiler_problem()):
+        say(f"The faster, compiled core cannot be built here, because {problem}.")
+    elif is_local and result.missed:
+        say("The compiled core needs much less CPU time: `make bench` builds and measures it.")
+    elif result.missed:
+        say(f"The leader is interpreted: {INSTALL_COMPILED}.")
+
+
+def _finish(title: str, figures: Figures, rows: Figures, json_path: Path | None) -> None:
     """Print the results, and exit with 1 if an execution was early, lost or accepted twice."""
     report = msgspec.json.format(msgspec.json.encode(figures), indent=2)
     if json_path is not None and str(json_path) == "-":
@@ -307,14 +365,14 @@ def _finish(title: str, figures: Figures, json_path: Path | None) -> None:
     else:
         if json_path is not None:
             json_path.write_bytes(report + b"\n")
-        _render(title, figures)
+        _render(title, figures, rows)
     broken = violations(figures)
     for name in broken:
         click.echo(f"BROKEN: {name} = {figures[name]}", err=True)
     sys.exit(EXIT_BROKEN if broken else 0)
 
 
-def _render(title: str, figures: Figures) -> None:
+def _render(title: str, figures: Figures, rows: Figures) -> None:
     """Print the main figures as a table. The JSON output has all of them."""
     console = Console(width=None if sys.stdout.isatty() else 110)
     machine, versions = figures["machine"], figures["versions"]
@@ -329,8 +387,8 @@ def _render(title: str, figures: Figures) -> None:
         show_header=False,
     )
     table.add_column()
-    table.add_column(ratio=1)
-    for name, value in figures.items():
+    table.add_column(ratio=1, overflow="fold")
+    for name, value in rows.items():
         if name not in _JSON_ONLY:
             broken = name in MUST_BE_ZERO and value
             text = Text(_text(value), "bold red" if broken else "")

@@ -40,9 +40,10 @@ from timeball.bench.load.generators.worker import work
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import SubmitterRecord, WorkerRecord
 from timeball.client.api.base import wall_ms
-from timeball.client.messages import ClusterView
+from timeball.client.messages import ClusterView, NodeProblem
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.timeouts import in_time, waiting_for
+from timeball.cluster.health.bottlenecks import CpuTime, read_cpu_time
 
 LOOK_S = 0.05
 REQUEST_S = 5.0
@@ -75,6 +76,8 @@ class Moment(msgspec.Struct, frozen=True):
     nodes: dict[str, Usage]
     generators: dict[str, Usage]
     processors: Processors | None
+    loops: dict[str, CpuTime]
+    """The main thread of each node and each generator."""
 
 
 class Observed(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +101,8 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     kills: list[Kill]
     terms: int
     """Changes of term during the run."""
+    overloads: list[NodeProblem]
+    """What nodes that fell behind reported at the end."""
 
 
 class Driver:
@@ -305,6 +310,7 @@ class LoadRun:
             submitters=submitters,
             kills=self._kills,
             terms=after.term - before.term,
+            overloads=[problem for problem in after.problems if problem.kind == "overload"],
         )
 
     async def _read_cluster(self) -> tuple[ClusterView, dict[str, Samples]]:
@@ -392,14 +398,18 @@ class LoadRun:
     def _moment(self) -> Moment:
         own = read_usage(os.getpid())
         generators: dict[str, Usage] = {} if own is None else {"driver": own}
+        nodes, cluster, loops = self._driver.usage(), self._driver.cluster, {}
+        if cluster is not None:
+            loops = {f"node {x}": read_cpu_time(cluster.pid(x), nodes[x].cpu_s) for x in nodes}
         for generator in self._generators:
             usage = read_usage(generator.pid)
             if usage is not None:
+                loops[generator.name] = read_cpu_time(generator.pid, usage.cpu_s)
                 so_far = generators.get(generator.role, Usage(0.0, 0.0))
                 generators[generator.role] = Usage(
                     so_far.cpu_s + usage.cpu_s, so_far.rss_mb + usage.rss_mb
                 )
-        return Moment(self._driver.usage(), generators, read_processors())
+        return Moment(nodes, generators, read_processors(), loops)
 
 
 async def timed_restart(cluster: LocalCluster, *names: str) -> float:

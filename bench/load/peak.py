@@ -18,12 +18,12 @@ from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.load.driver import Observed
 from timeball.bench.load.results import MUST_BE_ZERO, Figures
 from timeball.bench.load.scenarios import Options, fire_lag
+from timeball.bench.load.verdict import MIN_ACHIEVED, Result, describe_held, describe_miss, explain
 
 GROWTH = 1.5
 """Factor between successive rates while the rate is rising."""
 RESOLUTION = 0.03
 """Bisection ends when the interval is this fraction of the rate."""
-MIN_ACHIEVED = 0.995
 FACTORS = (0.5, 1.0, 2.0, 4.0)
 """The rates that `overload` offers, as multiples of the highest held rate."""
 
@@ -102,20 +102,23 @@ async def probe(
         shutil.rmtree(own)  # the journal may hold millions of entries
 
 
-async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+async def peak(directory: Path, options: Options, show: Show) -> Result:
     """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
     probes: list[Figures] = []
     broken: Counter[str] = Counter()
     kept: tuple[Figures, Observed] | None = None
+    miss = ""
 
     async def holds(rate: float) -> bool:
-        nonlocal kept
+        nonlocal kept, miss
         run = await probe(directory, options, rate, show)
         why = shortfalls(run[0], options.p99_ms)
         probes.append(probe_figures(run[0], why))
         broken.update({name: run[0][name] for name in MUST_BE_ZERO})
         if kept is None or not why:
             kept = run
+        if why:
+            miss = explain(*run)
         return not why
 
     found = await find_peak(holds, options.lowest, options.highest)
@@ -127,30 +130,38 @@ async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, 
         "rate_not_held": found.not_held,
         "probes": probes,
     }
-    return {**peak_figures, **figures, **broken}, observed
+    verdict = f"Missed even the first rate, {miss}."
+    if found.held is not None:
+        beyond = f"but missed {miss}" if miss else "the highest rate tried"
+        verdict = f"Held {describe_held(figures)}, {beyond}."
+    return Result(verdict, {**peak_figures, **figures, **broken}, observed, missed=bool(miss))
 
 
-async def overload(directory: Path, options: Options, show: Show, *, held: float | None) -> Figures:
+async def overload(directory: Path, options: Options, show: Show, *, held: float | None) -> Result:
     """Offer each multiple of `held` to a new cluster. Without `held`, search for it first."""
     broken: Counter[str] = Counter()
     if held is None:
-        found, _ = await peak(directory, options, show)
+        verdict, found, *_ = await peak(directory, options, show)
         broken.update({name: found[name] for name in MUST_BE_ZERO})
         held = found["rate_held"]
         if held is None:
-            raise WorkloadFailed(f"not even {options.lowest:,.0f} a second was held; lower --from")
-    points = []
+            raise WorkloadFailed(f"{verdict} Lower --from.")
+    points, miss = [], None
     for factor in FACTORS:
         figures, observed = await probe(directory, options, held * factor, show)
         broken.update({name: figures[name] for name in MUST_BE_ZERO})
         points.append(_point(figures, observed, held))
-    return {
+        miss = miss or describe_miss(figures, observed)
+    report = {
         "client": options.client,
         "rate_held": held,
         "points": points,
         **broken,
         **{name: figures[name] for name in ("settings", "versions", "machine")},
     }
+    last = "Delivered {delivered:,.0f} of {offered:,.0f} jobs a second".format_map(points[-1])
+    first = f"first missed {miss}" if miss else "held every rate"
+    return Result(f"{last} at the highest load, and {first}.", report, missed=bool(miss))
 
 
 def _point(figures: Figures, observed: Observed, held: float) -> Figures:

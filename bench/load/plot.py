@@ -82,8 +82,8 @@ def plot(figures: Figures, observed: Observed, path: Path) -> None:
     pending = settings.get("pending")
     figure.text(
         *(0.012, 0.945),
-        f"{figures['rate_achieved']:,.0f} executions a second, submitted, fired, claimed and"
-        f" completed: fire lag p50 {lag['p50']:.1f} ms · p99 {lag['p99']:.1f} ms"
+        f"{figures['rate_achieved']:,.0f} jobs a second, submitted and completed:"
+        f" fire lag p50 {lag['p50']:.1f} ms · p99 {lag['p99']:.1f} ms"
         f" · p99.9 {lag['p999']:.1f} ms",
         fontsize=13,
         fontweight="bold",
@@ -92,7 +92,8 @@ def plot(figures: Figures, observed: Observed, path: Path) -> None:
     figure.text(
         *(0.012, 0.9),
         f"Timeball, three nodes with fsync, workers and load generators on {machine['cores']}"
-        f" cores; {figures['seconds']:g} s, open loop"
+        f" cores; {figures['versions']['core']} core, {figures['client']} client,"
+        f" {figures['seconds']:g} s, open loop"
         + (f", beside {pending:,} pending jobs" if pending else "")
         + f"; lost {figures['lost']}, early {figures['early']},"
         f" completed twice {figures['double_accepted']}",

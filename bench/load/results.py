@@ -156,7 +156,7 @@ def node_figures(observed: Observed) -> Figures:
     }
 
 
-def _sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
+def sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
     """Return the metrics before and after the window, for the nodes that ran throughout."""
     killed = {kill.node for kill in observed.kills}
     before, after = observed.metrics_before, observed.metrics_after
@@ -180,7 +180,7 @@ def longest_stalls(samples: Mapping[str, tuple[Samples, Samples]]) -> dict[str, 
 
 def stall_figures(observed: Observed) -> Figures:
     """Return the longest event loop stall in the window and its node; null if none reported."""
-    samples = _sampled_twice(observed)
+    samples = sampled_twice(observed)
     longest = longest_stalls(samples)
     over = sum(Buckets(LOOP_STALL, *samples[name]).above(STALL_GOAL_S) for name in longest)
     worst = max(longest, key=longest.__getitem__, default=None)
@@ -199,7 +199,7 @@ def stall_figures(observed: Observed) -> Figures:
 def snapshot_figures(observed: Observed) -> Figures:
     """The snapshots that were completed in the window, of all nodes, and how long one took."""
     taken, seconds = 0, 0.0
-    for before, after in _sampled_twice(observed).values():
+    for before, after in sampled_twice(observed).values():
         of_node = int(after.get(SNAPSHOTS, 0) - before.get(SNAPSHOTS, 0))
         taken += of_node
         if of_node:

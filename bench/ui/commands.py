@@ -19,8 +19,9 @@ from msgspec.structs import replace
 
 from timeball.bench.harness.console import Show, WorkloadFailed, print_figures
 from timeball.bench.load.driver import Driver
-from timeball.bench.load.results import Figures, fire_lags
+from timeball.bench.load.results import Figures, fire_lag_figures
 from timeball.bench.load.scenarios import Options, observe_fire_lag
+from timeball.bench.load.verdict import show_miss
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client import Client
 from timeball.client.cli.options import option
@@ -202,11 +203,13 @@ async def _overviews(url: str) -> AsyncIterator[list[int]]:
         yield statuses
 
 
-async def _p99_ms(driver: Driver, options: Options) -> float:
-    lags = fire_lags(await observe_fire_lag(driver, options))
-    if not lags.count:
+async def _p99_ms(driver: Driver, options: Options, show: Show) -> float:
+    observed = await observe_fire_lag(driver, options)
+    figures = fire_lag_figures(observed, driver)
+    show_miss(figures, observed, show)
+    if not figures["executions"]:
         raise WorkloadFailed("no execution was delivered")
-    return lags.at_ms(99)
+    return float(figures["fire_lag_ms"]["p99"])
 
 
 async def compare_fire_lag(options: Options, rounds: int, directory: Path, show: Show) -> Figures:
@@ -217,12 +220,12 @@ async def compare_fire_lag(options: Options, rounds: int, directory: Path, show:
             for with_overviews in (False, True) if number % 2 == 0 else (True, False):
                 show(f"Round {number + 1}, {'with' if with_overviews else 'without'} overviews")
                 if not with_overviews:
-                    closed.append(await _p99_ms(driver, options))
+                    closed.append(await _p99_ms(driver, options, show))
                     continue
                 view = await driver.view()
                 url = next(node.http_url for node in view.nodes if node.name == view.node)
                 async with _overviews(url) as statuses:
-                    opened.append(await _p99_ms(driver, options))
+                    opened.append(await _p99_ms(driver, options, show))
                 if set(statuses) != {200}:
                     raise WorkloadFailed(
                         f"the overviews got these statuses: {sorted(set(statuses))}"

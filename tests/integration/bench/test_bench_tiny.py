@@ -18,6 +18,7 @@ from timeball.bench.load.peak import overload, peak
 from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, violations
 from timeball.bench.load.scenarios import Options, scale
+from timeball.bench.load.verdict import judge
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.raft.config import CommitSettings
 
@@ -129,7 +130,8 @@ async def test_peak_benchmark_searches_for_the_highest_rate_and_prints_each_rate
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     options = tiny(cluster, lowest=100.0, highest=150.0, p99_ms=60_000.0, workers=1)
-    figures, observed = await peak(tmp_path, options, show)
+    verdict, figures, observed, _ = await peak(tmp_path, options, show)
+    assert verdict.startswith("Held" if figures["rate_held"] else "Missed")
     assert clean(figures)
     assert set(NAMED) <= set(figures)
     tried = figures["probes"]
@@ -145,7 +147,9 @@ async def test_peak_benchmark_searches_for_the_highest_rate_and_prints_each_rate
 async def test_overload_benchmark_measures_multiples_of_the_sustained_rate_and_plots_them(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    figures = await overload(tmp_path, tiny(cluster, workers=1, seconds=0.5), show, held=100.0)
+    options = tiny(cluster, workers=1, seconds=0.5)
+    verdict, figures, *_ = await overload(tmp_path, options, show, held=100.0)
+    assert "of 400 jobs a second" in verdict
     assert [point["offered"] for point in figures["points"]] == [50, 100, 200, 400]
     assert any(point["delivered"] for point in figures["points"])  # a stall may fill one window
     assert [figures[name] for name in MUST_BE_ZERO] == [0, 0, 0, 0]
@@ -182,11 +186,12 @@ async def test_benchmark_counts_rejections_by_a_full_cluster_and_loses_no_job(
     full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 55})
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
-        figures, _ = await scenarios.fire_lag(tmp_path, options, show)
+        figures, observed = await scenarios.fire_lag(tmp_path, options, show)
     assert violations(figures) == []
     account = figures["account"]
     assert (account["acknowledged"], account["accepted"], figures["lost"]) == (50, 50, 0)
     assert figures["refused"] == 250
+    assert judge(figures, observed).verdict.startswith("Missed 200 jobs a second (")
 
 
 async def test_scale_benchmark_measures_pending_executions_snapshots_and_restarts(
@@ -195,7 +200,8 @@ async def test_scale_benchmark_measures_pending_executions_snapshots_and_restart
     options = Options(
         rate=100.0, seconds=2.0, warmup_s=0.5, batch=20, workers=1, pending=2_000, keyed=True
     )
-    figures, _ = await scale(tmp_path, options, show)
+    figures, observed = await scale(tmp_path, options, show)
+    assert set(observed.ended.loops) == {"node a", "node b", "node c", "worker-0", "submitter-0"}
     assert clean(figures)
     assert figures["scale"]["pending"] == 2_000
     for weighed in (figures["scale"], figures["scale_with_keys"]):
