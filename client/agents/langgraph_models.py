@@ -20,11 +20,12 @@ from langchain_core.utils.function_calling import convert_to_openai_function
 from langgraph.constants import TAG_NOSTREAM
 from pydantic import BaseModel
 
-from timeball.client.agents import calls, retries, runs
+from timeball.client.agents import calls, runs
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
 from timeball.client.agents.questions import ModelCall, Question, signature, tool_call
 from timeball.client.durable.errors import CheckpointError
+from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
 
@@ -195,7 +196,7 @@ class _Request:
             with entering(Place(owner=sender)):
                 yield sender
         except Exception as error:
-            retries.mark_provider_error(error)
+            service_errors.mark_provider_error(error)
             if isinstance(error, exceptions.ModelError) and not error.is_retryable:
                 NonRetryable.mark(error)
             raise

@@ -13,10 +13,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from timeball.client.agents import calls, retries
+from timeball.client.agents import calls
 from timeball.client.definitions.named_limits import AnyLimit, as_limits
 from timeball.client.durable.methods.acquisitions import uses_of
 from timeball.client.errors import TimeballError
+from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import MAX_COST, LimitUse
 
@@ -57,7 +58,7 @@ class ModelLimits:
         request: Callable[[], Awaitable[Any]],
         model: str,
         count: CountTokens,
-        pause_after: Callable[[Exception], timedelta | None] = retries.pause_after,
+        pause_after: Callable[[Exception], timedelta | None] = service_errors.pause_after,
     ) -> Any:
         """Like `calls.checkpoint`, for a request to the model of this name."""
         if not self or (run := calls.durable_run()) is None:
@@ -97,7 +98,7 @@ class ModelLimits:
                 with _in_flight(run, acquisition):
                     return request()
             except Exception as error:
-                if (pause := retries.pause_after(error)) is not None:
+                if (pause := service_errors.pause_after(error)) is not None:
                     with suppress(TimeballError):
                         for use in uses:
                             run.sync.hold_limit(use, pause)

@@ -19,9 +19,10 @@ from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanag
 from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
-from timeball.client.agents import calls, lost_state, output_functions, retries, runs
+from timeball.client.agents import calls, lost_state, output_functions, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.agents.questions import ModelCall
+from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
 
 try:
@@ -217,7 +218,7 @@ def _marking_errors() -> Iterator[None]:
     except agents.AgentsException as error:
         cause = error.__cause__
         if isinstance(error, agents.UserError) and cause is not None:  # the error of a tool
-            retries.copy_marks(cause, error)
+            service_errors.copy_marks(cause, error)
         elif not (isinstance(error, _TIMEOUTS) or _IS_FROM_CALL in vars(error)):
             NonRetryable.mark(error)  # it follows from what is stored, like `MaxTurnsExceeded`
         raise
@@ -448,7 +449,7 @@ class _Model(_Proxy):
                 answer = await send()
                 return checks.with_question(answer, [x.get("name") for x in answer["output"]])
             except Exception as error:
-                retries.mark_provider_error(error)
+                service_errors.mark_provider_error(error)
                 raise
 
         limited = functools.partial(run.limits.checkpoint, model=model, count=_tokens_of)

@@ -17,10 +17,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from timeball.client.agents import calls, lost_state, output_functions, retries, runs
+from timeball.client.agents import calls, lost_state, output_functions, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.agents.questions import ModelCall, Question
 from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
+from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
 
 try:
@@ -521,7 +522,7 @@ def _pause_after(failed: Exception) -> timedelta | None:
     is_429 = getattr(error, "status_code", None) == 429
     has_credit = not isinstance(error, exceptions.ModelQuotaExceededError)
     if has_credit and (is_429 or isinstance(error, exceptions.ModelRateLimitError)):
-        return retries.as_pause(_wait_s(failed))
+        return service_errors.as_pause(_wait_s(failed))
     return None
 
 
@@ -568,9 +569,9 @@ def _mark(error: Exception) -> None:
         NonRetryable.mark(error)
     elif isinstance(error, exceptions.FallbackExceptionGroup):
         waits = [_wait_s(each) or 0 for each in error.exceptions if not _is_permanent(each)]
-        retries.mark_wait(error, min(waits))  # one model is enough
+        service_errors.mark_wait(error, min(waits))  # one model is enough
     else:
-        retries.mark_wait(error, _wait_s(error))
+        service_errors.mark_wait(error, _wait_s(error))
 
 
 def _wait_s(error: BaseException) -> float | None:
@@ -583,6 +584,6 @@ def _is_permanent(error: BaseException) -> bool:
     if isinstance(error, exceptions.ModelQuotaExceededError):
         return True
     if isinstance(error, exceptions.ModelHTTPError):
-        return retries.is_permanent(error.status_code, error.headers or {})
+        return service_errors.is_permanent(error.status_code, error.headers or {})
     is_rejected = isinstance(error, exceptions.ModelRequestRejectedError)
     return is_rejected or durable_exec.is_non_retryable(error)

@@ -2,34 +2,50 @@
 
 The call is handled like any delivery, with a context of its own, so middleware and timeouts apply
 to it as a whole. Its handler leaves the outcomes in that context's notes. If the call fails as a
-whole, its jobs have no outcome yet, and each half of them gets another call within the attempt.
+whole, its jobs have no outcome yet, and `batch_search` chooses further calls within the attempt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
 from timeball.client.definitions.headers import headers_in
 from timeball.client.definitions.sensitive import arguments_in, names_in
+from timeball.client.handlers import service_errors
+from timeball.client.handlers.batch_search import Diagnosis
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import Handler
-from timeball.client.handlers.outcomes import Failed, RemoteError, encode_result, failed
+from timeball.client.handlers.outcomes import (
+    Failed,
+    RemoteError,
+    encode_result,
+    failed,
+    original_error,
+)
 from timeball.client.messages import Delivery
 from timeball.client.workflows.follow_ups import EncodedFollowUps, FollowUps
 
-T = TypeVar("T")
 Outcomes: TypeAlias = dict[int, msgspec.Raw | BaseException | None]
 """An encoded result or an error, by the token of a job."""
 
 OUTCOMES_NOTE = "outcomes"
+DIAGNOSIS_NOTE = "diagnosis"
+"""Set where the worker will not see the call's error: in a process, and for a `Snooze`."""
+_LAST_CALL_NOTE = "is last call"
 _FROM_PROCESS_NOTE = "jobs of a process"
+_DATA_ERRORS = ("DataError", "IntegrityError", "ValidationError")
+"""The names that PEP 249 and validation libraries give to errors in the data."""
 _decode_deliveries = msgspec.msgpack.Decoder(list[Delivery]).decode
+
+
+class MixedBatch(Exception):
+    """The items of a call are not equal in `per`, so it is halved."""
 
 
 class _Ended(NamedTuple):
@@ -47,9 +63,9 @@ def call_delivery(first: Delivery) -> Delivery:
     return replace(first, payload={"task": first.task, "args": {}}, step=None, durable=None)
 
 
-def begin_call(call: ExecutionContext, jobs: list[ExecutionContext]) -> None:
+def begin_call(call: ExecutionContext, jobs: list[ExecutionContext], is_last: bool) -> None:
     """Give a call its jobs, the headers that they all have, and their sensitive values to mask."""
-    call.notes[BATCH_NOTE] = jobs
+    call.notes[BATCH_NOTE], call.notes[_LAST_CALL_NOTE] = jobs, is_last
     payloads, own = [job.delivery.payload for job in jobs], call.delivery.payload
     if headers := headers_in(payloads[0]):
         for other in map(headers_in, payloads):
@@ -60,9 +76,39 @@ def begin_call(call: ExecutionContext, jobs: list[ExecutionContext]) -> None:
         own["args"] = {min(names): [arguments_in(payload) for payload in payloads]}
 
 
+def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
+    """Return what the result or the error of a call says about its service."""
+    noted: Diagnosis = call.notes.get(DIAGNOSIS_NOTE, Diagnosis())
+    if not isinstance(ended, BaseException):
+        return noted
+    if isinstance(ended, Snooze):
+        return Diagnosis(wait_ms=ended.delay_ms)
+    failure, error = failed(ended, call), original_error(ended)
+    if failure.retry_after_ms is not None:
+        return Diagnosis(wait_ms=failure.retry_after_ms)
+    if isinstance(error, RemoteError):
+        return noted
+    if service_errors.is_throttled(error):
+        return Diagnosis(wait_ms=service_errors.as_pause(None) // timedelta(milliseconds=1))
+    is_final = failure.non_retryable or failure.error_type in call.delivery.non_retryable_errors
+    return Diagnosis(may_be_down=not (is_final or call.is_interrupted or _is_about_data(error)))
+
+
+def _is_about_data(error: BaseException) -> bool:
+    """Subclasses of ValueError do not count: a proxy's error page causes a `JSONDecodeError`."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_about_data, error.exceptions))
+    return (
+        type(error) in (ValueError, TypeError, MixedBatch)
+        or any(base.__name__ in _DATA_ERRORS for base in type(error).__mro__)
+        or service_errors.rejects_content(error)
+    )
+
+
 def is_about_each(error: BaseException, call: ExecutionContext) -> bool:
     """Return whether the error of a call is that of its jobs, so that halves would not help."""
-    return isinstance(error, Snooze) or failed(error, call).retry_after_ms is not None
+    may_be_down, wait_ms = diagnose(call, error)
+    return wait_ms is not None or (may_be_down and call.notes[_LAST_CALL_NOTE])
 
 
 def end_call(call: ExecutionContext, ended: object) -> Outcomes:
@@ -97,25 +143,26 @@ def end_call(call: ExecutionContext, ended: object) -> Outcomes:
     return outcomes
 
 
-def halves(jobs: Sequence[T]) -> list[list[T]]:
-    """Divide the jobs of a failed call. The first half comes last, for a stack."""
-    middle = (len(jobs) + 1) // 2
-    return [list(half) for half in (jobs[middle:], jobs[:middle]) if half]
-
-
 def for_process(handler: Handler, call: ExecutionContext) -> Handler:
     """Return a handler that takes the jobs of a call, if it has any, into another process."""
     if (jobs := call.notes.get(BATCH_NOTE)) is None:
         return handler
-    return partial(_handle_in_process, handler, msgspec.msgpack.encode([x.delivery for x in jobs]))
+    deliveries = msgspec.msgpack.encode([job.delivery for job in jobs])
+    return partial(_handle_in_process, handler, deliveries, call.notes[_LAST_CALL_NOTE])
 
 
-def _handle_in_process(handler: Handler, deliveries: bytes, call: ExecutionContext) -> object:
+def _handle_in_process(
+    handler: Handler, deliveries: bytes, is_last: bool, call: ExecutionContext
+) -> object:
+    call.notes[_LAST_CALL_NOTE] = is_last
     jobs = call.notes[BATCH_NOTE] = list(map(ExecutionContext, _decode_deliveries(deliveries)))
     for job in jobs:
         job.worker_access = call.worker_access
     try:
         return handler(call)
+    except BaseException as error:
+        call.notes[DIAGNOSIS_NOTE] = diagnose(call, error)
+        raise
     finally:
         del call.notes[BATCH_NOTE]
         outcomes: Outcomes = call.notes.pop(OUTCOMES_NOTE, {})

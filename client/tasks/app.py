@@ -196,7 +196,7 @@ class App(HookMethods, QueueMethods, LimitMethods):
         """Turn a function of a list into a task whose jobs each have one item of it.
 
         The function returns None, or a list with a result or an exception for each item. If it
-        raises, it is called again with halves of the list, to find the items that are to blame.
+        raises, it is called again with parts of the list, to tell bad items from an outage.
 
         Args:
             size: The most items in one call, up to 1,000.
@@ -253,6 +253,8 @@ class App(HookMethods, QueueMethods, LimitMethods):
                 f"task {task.name!r} has retry_on, but is never retried: its app allows one "
                 "attempt. Give the task retry=Retry(...), or make the app's default retry_on=()"
             )
+        if make is not Task:
+            self._check_batch_limits(task)
         self._register(task)
         return task
 

@@ -9,21 +9,39 @@ from __future__ import annotations
 import functools
 import inspect
 import os
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import (
+    Callable,
+    Collection,
+    Coroutine,
+    Generator,
+    Iterator,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial, reduce
+from itertools import islice
 from typing import Any, Protocol, TypeVar, Union, overload
 
 import msgspec
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.handlers.batches import OUTCOMES_NOTE, Outcomes, is_about_each
+from timeball.client.handlers.batches import (
+    DIAGNOSIS_NOTE,
+    OUTCOMES_NOTE,
+    MixedBatch,
+    Outcomes,
+    diagnose,
+    is_about_each,
+)
 from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.outcomes import ResultNotStored, encode_result
 from timeball.client.handlers.run_hooks import TaskRun, closing_hooks, logging_errors
+from timeball.client.handlers.service_errors import mark_retry_after
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
 from timeball.client.messages.tasks import batch_key
@@ -36,15 +54,12 @@ from timeball.client.tasks.step_arguments import (
     read_parents_blocking,
 )
 from timeball.client.values.annotations import fields_of, members, resolve, signature_of
+from timeball.client.values.numpy_values import is_array_class
 from timeball.client.values.value_types import item_type
 from timeball.client.workflows.steps import INPUTS
 
 T = TypeVar("T")
 R = TypeVar("R")
-
-
-class MixedBatch(Exception):
-    """The items of a call are not equal in `per`. It is halved, like any call that fails."""
 
 
 class BatchTask(Task[[T], R]):
@@ -169,16 +184,17 @@ class BatchTask(Task[[T], R]):
             function = partial(limited, function, call)
         try:
             with _as_batch(jobs, call):
-                returned = function() if blocking else await function()
+                return _one_each(function() if blocking else await function(), len(jobs))
         except Snooze as snooze:
+            call.notes[DIAGNOSIS_NOTE] = diagnose(call, snooze)
             return [snooze] * len(jobs)
         finally:
             for job in jobs if call.retry_on is not None else ():
                 job.retry_on = call.retry_on
-        return _one_each(returned, len(jobs))
 
     def _outcome(self, result: object) -> msgspec.Raw | BaseException:
         if isinstance(result, BaseException):
+            mark_retry_after(result)
             return result
         try:
             return encode_result(self._result_type.encode(result))
@@ -215,6 +231,13 @@ class _JobHooks:
             await self._caller.call(hook, run)
 
 
+class _Array(Protocol):
+    def __array__(self) -> Any: ...
+
+
+_Rows = _Array | Iterator[Any]
+
+
 class BatchDecorator(Protocol):
     """What `App.batch` returns."""
 
@@ -230,6 +253,10 @@ class BatchDecorator(Protocol):
     def __call__(
         self, function: Callable[[list[T]], Coroutine[Any, Any, None] | None], /
     ) -> BatchTask[T, None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, _Rows] | _Rows], /
+    ) -> BatchTask[T, Any]: ...
 
 
 def checked_batch(size: object, wait: object, per: object) -> tuple[Batch, tuple[str, ...]]:
@@ -307,12 +334,18 @@ def _result(returned: Any) -> Any:
 
 @contextmanager
 def _as_batch(jobs: list[ExecutionContext], call: ExecutionContext | None = None) -> Iterator[None]:
-    """Make `jobs` the `batch` of their contexts, which then refuse durable calls."""
+    """Make `jobs` the `batch` of their contexts, which then refuse durable calls.
+
+    An error of the block gets the delay of its `Retry-After`.
+    """
     all_jobs = None if call is None else call.notes[BATCH_NOTE]
     for context in jobs if call is None else (call, *jobs):
         context.notes[BATCH_NOTE] = jobs
     try:
         yield
+    except Exception as error:
+        mark_retry_after(error)
+        raise
     finally:
         for job in jobs:
             del job.notes[BATCH_NOTE]
@@ -324,7 +357,13 @@ def _one_each(returned: Any, count: int) -> Sequence[object]:
     """Return a result or an error for each job, given what the function has returned."""
     if returned is None:
         return [None] * count
-    is_list = isinstance(returned, list | tuple)
+    if isinstance(returned, Generator | map | zip | ValuesView):
+        returned = list(islice(returned, MAX_BATCH + 1))
+    elif hasattr(returned, "__array__") and getattr(returned, "shape", ()):
+        with suppress(TypeError, RuntimeError, ImportError):  # as for a tensor on a GPU
+            is_numpy = is_array_class(type(returned))  # a data frame would iterate its columns
+            returned = list(returned if is_numpy else returned.__array__())
+    is_list = isinstance(returned, Sequence) and not isinstance(returned, str | bytes | bytearray)
     if is_list and len(returned) == count:
         return list(returned)
     what = f"{len(returned)} values" if is_list else f"a {type(returned).__name__}"

@@ -22,6 +22,7 @@ from timeball.client.messages import (
     RateLimit,
 )
 from timeball.client.messages.validation import suggestion, validated
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.named_limits import is_reload
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ class QueueMethods:
     """A base of `App`."""
 
     name: str
+    _tasks: dict[str, Task[..., Any]]
     _queues: dict[str, tuple[DeclaredQueue, object]]
     """Each with the import of the module that declared it."""
 
@@ -84,9 +86,42 @@ class QueueMethods:
         old, old_origin = self._queues.get(name, (new, None))
         if old != new and not is_reload(origin, old_origin):
             raise ValueError(f"app {self.name!r} declares queue {name!r} twice: use one call")
+        for task in self._tasks.values():
+            if task.queue == name:
+                _warn_if_below_batch(task, f"queue {name!r}", new.limits)
         self._queues[name] = new, origin
         if max_concurrency_per_key:
             expect_key_limit(name)
+
+    def _check_batch_limits(self, task: Task[..., Any]) -> None:
+        """Warn of the limits declared so far that keep a new task's batches from filling."""
+        if declared := self._queues.get(task.queue):
+            _warn_if_below_batch(task, f"queue {task.queue!r}", declared[0].limits)
+        for limit in task.declared_options.get("limits", ()):
+            if type(limit) is Limit and limit.declaration is not None:
+                _warn_if_below_batch(task, f"limit {limit.name!r}", limit.declaration)
+
+
+def _warn_if_below_batch(
+    task: Task[..., Any], subject: str, limits: QueueSettings | DeclaredLimit
+) -> None:
+    if (batch := task.declared_options.get("batch")) is None:
+        return
+    rate = limits.rate_limit
+    bounds = {
+        "max_concurrency": limits.max_concurrency,
+        "rate_limit": None if rate is None else rate.burst or rate.executions,
+    }
+    if isinstance(limits, QueueSettings) and task.declared_options.get("concurrency_key"):
+        bounds["max_concurrency_per_key"] = limits.max_concurrency_per_key
+    for setting, bound in bounds.items():
+        if bound and bound < batch.size:
+            warn_of_mistake(
+                f"a call of task {task.name!r} gets at most {bound} of its {batch.size} items, "
+                f"because the {setting} of {subject} counts jobs, not calls. Raise it to "
+                f"{bound * batch.size} or lower the size. To limit calls exactly, let the function "
+                "pass its list to a plain task that has the limit, and wait for the result"
+            )
 
 
 def _apps_of(tasks: Sequence[Task[..., Any]], modules: Iterable[str]) -> list[Any]:

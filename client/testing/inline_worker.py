@@ -22,7 +22,8 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.durable.record.writers import RunWriter
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, end_call, halves
+from timeball.client.handlers.batch_search import BatchSearch
+from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, diagnose, end_call
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.executors import check_importable
@@ -256,11 +257,10 @@ class InlineWorker:
         first = jobs[0].delivery
         if not isinstance(self._catalog.find(first.queue, first.task), BatchTask):
             return
-        parts = [jobs]
-        while parts:
-            part = parts.pop()
+        part, search = jobs, BatchSearch[ExecutionContext](first.token)
+        while part:  # without pauses, because the clock stands still
             call = ExecutionContext(call_delivery(part[0].delivery))
-            begin_call(call, part)
+            begin_call(call, part, search.is_last_call)
             for job in part:
                 job.worker_access = self.access
             ended: object
@@ -270,7 +270,8 @@ class InlineWorker:
                 ended = error
             outcomes = end_call(call, ended)
             self._outcomes |= outcomes
-            parts += halves([job for job in part if job.token not in outcomes])
+            undecided = [job for job in part if job.token not in outcomes]
+            part = search.next_call(undecided, diagnose(call, ended))
 
     async def _call(
         self, context: ExecutionContext, blocking: bool

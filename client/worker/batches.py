@@ -1,7 +1,7 @@
 """Joins the leases of a batch into one call, and reports each when the call has ended.
 
-The call takes one slot. If it fails as a whole, calls for its halves follow in that slot, until the
-jobs to blame are alone. Each call has the whole timeout. See `handlers.batches` for the handler.
+The call takes one slot. If it fails as a whole, the calls that `handlers.batch_search` chooses
+follow in that slot. Each call has the whole timeout. See `handlers.batches` for the handler.
 """
 
 from __future__ import annotations
@@ -9,9 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Container
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from contextvars import Context
+from datetime import timedelta
 
-from timeball.client.handlers.batches import begin_call, end_call, halves
+from timeball.client.handlers.batch_search import BatchSearch
+from timeball.client.handlers.batches import begin_call, diagnose, end_call
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.outcomes import error_type_of
@@ -27,6 +30,8 @@ log = logging.getLogger("timeball.worker")
 
 MAX_STORED_BYTES = 64 * 1024 * 1024
 """A call gets no further job once its values from the object store have reached this size."""
+_MAX_PAUSE_MS = 60_000
+"""Jobs that must wait longer for their next call are snoozed, which frees the slot."""
 
 
 def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
@@ -49,7 +54,7 @@ def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
         if lease.needs_store:
             values = [delivery.payload, *(at[name] for at, name in places_in(delivery.payload))]
             stored_bytes[key] += sum(map(stored_size, values))
-    return [group[0] if len(group) == 1 else BatchCall(group, []) for group in groups]
+    return [group[0] if len(group) == 1 else BatchCall(group) for group in groups]
 
 
 class BatchCalls:
@@ -65,7 +70,12 @@ class BatchCalls:
         """Start the jobs of a call, and load their values. Raises if none of them is left."""
         call.began_s, call.started = call.slot_taken_s, True
         call.context.worker_access = self._access
+        if call.search.pause_ms:
+            await asyncio.sleep(call.search.pause_ms / 1_000)
         for job in call.jobs:
+            if job.started and job.delivery.timeout_ms:  # an earlier call has paused its timeout
+                job.start_timeout(self._keeper.now_ms())
+                self._keeper.beat_by(job, job.beat_due_ms)
             try:
                 self._slots.begin(job)
             except ExecutionCancelled as error:
@@ -78,7 +88,7 @@ class BatchCalls:
         call.jobs = [job for job in call.jobs if not job.finished]
         if not call.jobs or call.context.is_interrupted:
             raise ExecutionCancelled
-        begin_call(call.context, [job.context for job in call.jobs])
+        begin_call(call.context, [job.context for job in call.jobs], call.search.is_last_call)
 
     async def _load(self, job: Lease) -> None:
         try:
@@ -92,12 +102,11 @@ class BatchCalls:
         slots, context = self._slots, call.context
         now_s = slots.end(call)
         outcomes = end_call(context, ended) if BATCH_NOTE in context.notes else {}
-        parts, call.later = call.later, []
+        decided, call.held = call.held, {}
         jobs, call.jobs = [job for job in call.jobs if not job.finished], []
         is_stopping = context.is_interrupted and bool(context.stopping)
         if is_stopping or (isinstance(ended, BaseException) and is_caused_by_signal(ended)):
-            jobs += [job for part in parts for job in part]
-            parts = []
+            jobs += call.search.take_all()
             for job in jobs:
                 job.context.stop()
         undecided = []
@@ -110,25 +119,38 @@ class BatchCalls:
             ):
                 own.error.stack, own.error.threads = context.error.stack, context.error.threads
             if job.delivery.token in outcomes:
-                self._report(job, outcomes[job.delivery.token])
+                decided[job] = outcomes[job.delivery.token]
             elif own.is_interrupted:
                 slots.report(job, ExecutionCancelled())
             else:
                 undecided.append(job)
         if undecided and isinstance(ended, BaseException):
             name, kind = call.delivery.task, error_type_of(ended)
-            log.info("%s: a call for %d jobs raised %s, so it is halved", name, len(jobs), kind)
+            log.info("%s: a call for %d jobs raised %s, so it is split", name, len(jobs), kind)
         self._pause_timeouts(undecided)
-        parts += halves(undecided)
-        if not parts:
-            slots.finish(call, None)
+        self._continue(call, call.search.next_call(undecided, diagnose(context, ended)), decided)
+
+    def _continue(self, call: BatchCall, jobs: list[Lease], decided: dict[Lease, Outcome]) -> None:
+        """Report or hold the outcomes so far, and pass the slot to a call for `jobs`."""
+        search = call.search
+        if jobs and search.pause_ms > _MAX_PAUSE_MS:
+            # In this task's context, the snooze would register itself with the call.
+            snooze = Context().run(Snooze, timedelta(milliseconds=search.pause_ms))
+            decided |= dict.fromkeys([*jobs, *search.take_all()], snooze)
+            jobs = []
+        if not search.suspects_outage:
+            for job, outcome in decided.items():
+                if not job.finished:
+                    self._report(job, outcome)
+            decided.clear()
+        if not jobs:
+            self._slots.finish(call, None)
             return
-        following = BatchCall(parts.pop(), parts)
-        for job in following.jobs:
-            if job.delivery.timeout_ms:
-                job.start_timeout(self._keeper.now_ms())
-                self._keeper.beat_by(job, job.beat_due_ms)
-        slots.hand_over(call, following)
+        self._pause_timeouts(list(decided))
+        following = BatchCall(jobs, search)
+        following.held = decided
+        call.search = BatchSearch(0)  # it no longer stands for the jobs that wait
+        self._slots.hand_over(call, following)
 
     def _pause_timeouts(self, jobs: list[Lease]) -> None:
         for job in jobs:
@@ -138,5 +160,8 @@ class BatchCalls:
 
     def _report(self, job: Lease, outcome: Outcome) -> None:
         if isinstance(outcome, Snooze):
+            if outcome.__traceback__ is None:  # a run ignores a snooze that was never raised
+                with suppress(Snooze):
+                    raise outcome
             outcome = job.context.start_durable().end(outcome)
         self._slots.report(job, outcome)

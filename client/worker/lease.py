@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import call_delivery
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
@@ -196,23 +197,25 @@ class Lease:
 class BatchCall(Lease):
     """Stands for the leases of `jobs` in the buffer and in a slot. The cluster does not know it.
 
-    `later` has the jobs of the calls that follow in the same slot, last first.
+    `search` has the jobs of the calls that follow in the same slot. `held` has the outcomes of
+    failed probes: in an outage, all jobs are reported together, so that they stay one batch.
     """
 
-    __slots__ = ("jobs", "later")
+    __slots__ = ("held", "jobs", "search")
 
-    def __init__(self, jobs: list[Lease], later: list[list[Lease]]) -> None:
+    def __init__(self, jobs: list[Lease], search: BatchSearch[Lease] | None = None) -> None:
         first = jobs[0]
         delivery = call_delivery(first.delivery)
         super().__init__(delivery, first.queue, first.arrived_ms, first.arrived_ms, False)
         self.limit_ms = self.deadline_ms = NEVER_MS
         self.jobs = jobs
-        self.later = later
+        self.search: BatchSearch[Lease] = search or BatchSearch(delivery.token)
+        self.held: dict[Lease, Outcome] = {}
         for job in jobs:
             job.call = self
 
     def leases(self) -> list[Lease]:
-        return [job for part in [self.jobs, *self.later] for job in part if not job.finished]
+        return [job for job in [*self.jobs, *self.search.waiting(), *self.held] if not job.finished]
 
     def runs_in_loop(self) -> bool:
         return True

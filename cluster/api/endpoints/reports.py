@@ -13,6 +13,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from typing import Any, Final, cast
+from zlib import crc32
 
 from timeball.client import messages
 from timeball.client.errors import (
@@ -454,10 +455,14 @@ def _retry_delay_ms(call: ApiCall, job: int, nominal_ms: int, requested_ms: int 
     """Return the delay that a worker asks for, or -1 for that of the retry policy.
 
     A notification waits at least the policy's delay, or `Retry-After: 1` would use up its attempts.
+    The jobs of a batch get the same jitter, or their retries would come as many small batches.
     """
-    if requested_ms is None:
-        return -1
     execution = call.services.state.execution(job, nominal_ms)
+    if requested_ms is None:
+        if execution is None or (batch := execution.job.options.batch) is None:
+            return -1
+        seed = crc32(f"{execution.job.options.task} {batch.key}".encode())
+        return backoff_ms(retry_of(execution), seed, 0, max(execution.attempts_used, 1))
     if execution is None or NOTIFICATION_TAG not in execution.job.options.tags:
         return requested_ms
     policy_ms = backoff_ms(retry_of(execution), job, nominal_ms, execution.attempts_used)

@@ -97,7 +97,7 @@ RULES = (
     Mutant(
         "agent-ignores-a-429",
         "A 429 holds the limits of the model.",
-        "client/agents/retries.py::pause_after",
+        "client/handlers/service_errors.py::pause_after",
         "status == 429",
         "status == 0",
         ["test_a_429_holds_the_limits_and_its_retry_pays_again"],

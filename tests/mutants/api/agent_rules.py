@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "agent-retries-a-rejected-request",
         "A request that cannot succeed is not sent again.",
-        "client/agents/retries.py::is_permanent",
+        "client/handlers/service_errors.py::is_permanent",
         "400 <= status < 500",
         "False",
         ["test_only_an_error_that_can_pass_is_retried"],

@@ -7,8 +7,33 @@ MODEL = "cluster/state/model/batches.py"
 KILLS = "test_an_item_that_kills_its_workers_is_the_only_dead_letter"
 RAISES = "test_a_call_that_raises_fails_only_the_item_to_blame"
 KEYS = "test_workers_split_no_batch_and_mix_no_keys_and_a_batch_takes_one_slot"
+OUTAGE = "test_outage_costs_five_calls_for_each_attempt"
 
 RULES = (
+    Mutant(
+        "outage-is-halved",
+        "An outage costs a few calls.",
+        "client/handlers/batch_search.py::BatchSearch.next_call",
+        "if diagnosis.may_be_down:",
+        "if False:",
+        [OUTAGE],
+    ),
+    Mutant(
+        "bad-item-looks-like-an-outage",
+        "An unknown error fails several jobs only after the probes have failed.",
+        "client/handlers/batches.py::is_about_each",
+        " and call.notes[_LAST_CALL_NOTE]",
+        "",
+        ["test_bad_items_die_alone"],
+    ),
+    Mutant(
+        "jitter-splits-a-batch",
+        "The jobs of a batch are retried together.",
+        "cluster/api/endpoints/reports.py::_retry_delay_ms",
+        "seed, 0,",
+        "job, 0,",
+        [OUTAGE],
+    ),
     Mutant(
         "lost-batch-uses-every-attempt",
         "A lost attempt that shared its call is not counted.",

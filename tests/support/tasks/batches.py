@@ -12,5 +12,7 @@ app = App("batches")
 def in_process(words: list[str]) -> list[tuple[str, int] | Exception]:
     if "crash" in words:
         os._exit(3)
+    if error := {"down": ConnectionError, "invalid": ValueError}.get(words[0]):
+        raise error(len(words))
     current_execution().batch[0].warn("first")
     return [ValueError(word) if word == "bad" else (word.upper(), len(words)) for word in words]

@@ -9,7 +9,7 @@ import pytest
 from support.agents.model_server import Refuse
 from timeball.client import current_execution
 from timeball.client.agents import checkpointed, uses_durable_calls
-from timeball.client.agents.retries import mark_provider_error
+from timeball.client.handlers.service_errors import mark_provider_error
 
 
 def test_a_plain_checkpointed_function_runs_once_for_each_call_and_keeps_its_type(jobs):

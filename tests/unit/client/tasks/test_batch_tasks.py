@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 
+import numpy as np
 import pytest
 
 from support.auth_nodes import ADMIN, AuthNodes
@@ -21,6 +22,7 @@ from timeball.client import (
     RetryLater,
     Snooze,
     TaskFailed,
+    UsageWarning,
     Worker,
     Workflow,
     current_execution,
@@ -174,7 +176,7 @@ async def test_an_item_that_kills_its_workers_is_the_only_dead_letter(app, calls
 async def test_a_process_that_crashes_fails_only_the_item_to_blame():
     async with VirtualCluster(tasks=batches.app) as cluster:
         jobs = await batches.in_process.aenqueue_many(each(["crash", "a", "b", "bad"]))
-        assert await outcomes(jobs) == ["ProcessDied", ("A", 1), ("B", 2), "ValueError"]
+        assert await outcomes(jobs) == ["ProcessDied", ("A", 1), ("B", 1), "ValueError"]
         assert (await cluster.client().execution(jobs[2].id)).warnings == ("first",)
 
 
@@ -217,6 +219,17 @@ async def test_a_stopping_worker_releases_the_jobs_of_a_call(app, calls):
     assert [view.attempts[-1].outcome for view in views] == 4 * ["released"]
 
 
+async def test_snooze_in_the_list_of_results_uses_no_attempt(app, calls):
+    @app.batch(size=2, retry=ONCE)
+    async def poll(numbers: list[int]) -> list[int | Snooze]:
+        calls.append(numbers)
+        return [Snooze(SECOND), 2] if len(calls) == 1 else numbers
+
+    async with VirtualCluster(tasks=app):
+        assert await outcomes(await poll.aenqueue_many(each([1, 2]))) == [1, 2]
+    assert calls == [[1, 2], [1]]
+
+
 @pytest.mark.parametrize("later", [RetryLater, Snooze])
 async def test_a_call_that_asks_for_a_delay_is_not_halved(app, calls, later):
     @app.batch(size=4)
@@ -246,6 +259,58 @@ async def test_durable_calls_and_results_of_another_length_are_explained(app, co
             for job in await task.aenqueue_many(each(range(count))):
                 with pytest.raises(TaskFailed, match=text):
                     await job.result()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize(
+    ("returns", "convert", "last"),
+    [
+        (np.ndarray, lambda x: np.array([x, x], "float32").T, np.array([7, 7], "float32")),
+        (np.typing.NDArray[np.int64], np.array, 7),
+        (list[list[float]], lambda x: np.array([x, x], float).T, [7.0, 7.0]),
+        (list[str], lambda x: map(str, x), "7"),
+    ],
+)
+def test_each_job_gets_its_row_of_an_array_or_a_generator(app, count, returns, convert, last):
+    @app.batch(size=3)
+    def embed(numbers: list[int]) -> returns:
+        return convert(numbers)
+
+    with ImmediateCluster(app):
+        assert repr(embed.enqueue_many(each([5, 6, 7][-count:]))[-1].result()) == repr(last)
+
+
+@pytest.mark.parametrize(
+    "limit", [{"max_concurrency": 1}, {"rate_limit": RateLimit(executions=1, per=SECOND)}]
+)
+def test_limit_below_the_size_of_a_batch_warns(app, calls, limit):
+    doubler(app, calls)
+    for declare in (
+        lambda: app.queue("default", **limit),
+        lambda: doubler(app, calls, name="later"),
+        lambda: doubler(app, calls, name="named", queue="q", limits=[app.limit("db", **limit)]),
+    ):
+        with pytest.warns(UsageWarning, match="at most 1 of its 8 items.*jobs, not calls") as seen:
+            declare()
+        assert seen[0].filename == __file__
+
+
+async def test_batch_that_waits_for_a_limited_task_makes_one_full_call_at_a_time(app, calls):
+    app.queue("inserts", max_concurrency=1)
+
+    @app.task(queue="inserts")
+    async def insert(rows: list[int]) -> None:
+        calls.append(len(rows))
+        await asyncio.sleep(1)
+        calls.append("done")
+
+    @app.batch(size=5)
+    def gather(rows: list[int]) -> None:
+        insert.enqueue(rows).result()
+
+    async with VirtualCluster(tasks=app, patience_s=60):
+        assert await outcomes(await gather.aenqueue_many(each(range(11)))) == 11 * [None]
+    assert calls == [5, "done", 5, "done", 1, "done"]
 
 
 async def test_batch_jobs_are_children_steps_and_have_follow_ups(app, calls):
@@ -382,7 +447,8 @@ async def test_limits_count_jobs_and_still_give_whole_batches(app, calls):
 
 async def test_a_batch_mixes_concurrency_keys_and_keeps_the_order_of_each(app, calls):
     app.queue("default", max_concurrency_per_key=1, max_concurrency=3)
-    double = doubler(app, calls)
+    with pytest.warns(UsageWarning, match="at most 3 of"):
+        double = doubler(app, calls)
     async with VirtualCluster(tasks=app) as cluster:
         for number, key in enumerate("aabcd"):
             await double.with_options(concurrency_key=key).aenqueue(number)

@@ -3,11 +3,14 @@
 import ast
 import re
 import sys
+from collections import Counter
 from contextlib import closing
-from types import ModuleType
+from datetime import timedelta
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
+import timeball
 from support.building import ROOT
 from timeball.client import Worker
 from timeball.testing import ImmediateCluster, SyncVirtualCluster
@@ -108,3 +111,26 @@ def test_only_the_advanced_guide_teaches_the_client_and_the_worker():
     ]
     found = {str(page): LOW_LEVEL.findall(page.read_text("utf-8")) for page in pages}
     assert {page: words for page, words in found.items() if words} == {}
+
+
+def test_no_job_dies_of_the_recipe_for_a_429():
+    page = (ROOT / "docs/guides/limits.md").read_text("utf-8")
+    (recipe,) = [x for x in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "== 429" in x]
+    app, requests = timeball.App("shop"), Counter()
+
+    async def get(_url):
+        requests[second := cluster.now_ms // 1_000] += 1
+        status = 429 if requests[second] > 4 else 200
+        return SimpleNamespace(status_code=status, headers={"Retry-After": "1"})
+
+    names = {name: getattr(timeball, name) for name in timeball.__all__}
+    names |= {"app": app, "tenant": app.limit("tenant", max_concurrency=40), "__name__": "guide"}
+    exec(recipe, names)
+    names |= {"timedelta": timedelta, "http": SimpleNamespace(get=get)}
+    with (
+        SyncVirtualCluster() as cluster,
+        cluster.working(lambda x: Worker(x, tasks=app, concurrency=40)),
+    ):
+        jobs = names["sync"].enqueue_many([("acme",)] * 40)
+        cluster.run_until_idle()
+        assert {job.state() for job in jobs} == {"succeeded"}

@@ -1,6 +1,6 @@
-"""Decides from the error of a model's provider whether and when the task is retried.
+"""Decides from a service's error whether and when an agent or a batch task is retried.
 
-The error is only marked. The framework's own retries and fallbacks, and the task's `except`
+The error is only marked. A framework's own retries and fallbacks, and the task's `except`
 clauses, see it first and unchanged. The mark counts if the error then fails the attempt.
 """
 
@@ -21,6 +21,8 @@ from timeball.client.handlers.context import (
 )
 
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
+_ABOUT_CALLER = (401, 402, 403, 404, 405, 407)
+"""Statuses that any request would get, whatever it contains."""
 _PAUSE_S = 1
 _MAX_WAIT_S = 24 * 3_600
 """A header that asks for more is more likely wrong than a quota that lasts so long."""
@@ -51,6 +53,26 @@ def mark_provider_error(error: BaseException) -> None:
         mark_wait(error, _retry_after_s(headers))
 
 
+def mark_retry_after(error: BaseException) -> None:
+    """Mark any error with its response's `Retry-After`, unless the task has chosen a delay."""
+    for member in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+        mark_retry_after(member)
+    status, headers = _http_response_of(error)
+    if status and not is_permanent(status, headers) and RETRY_AFTER_MARK not in vars(error):
+        mark_wait(error, _retry_after_s(headers))
+
+
+def is_throttled(error: BaseException) -> bool:
+    """Return whether an error has a response with status 429."""
+    return _http_response_of(error)[0] == 429
+
+
+def rejects_content(error: BaseException) -> bool:
+    """Return whether an error has a response that objects to what the request contains."""
+    status, headers = _http_response_of(error)
+    return status is not None and is_permanent(status, headers) and status not in _ABOUT_CALLER
+
+
 def pause_after(error: BaseException) -> timedelta | None:
     """Return how long all who share a quota should wait, if such an error is a 429."""
     status, headers = _response_of(error)
@@ -63,11 +85,18 @@ def as_pause(seconds: float | None) -> timedelta:
     return timedelta(seconds=min(max(seconds or 0, 0), _MAX_WAIT_S) if is_usable else _PAUSE_S)
 
 
-def _response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
+def _http_response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
     for each in _with_causes(error):
-        status, headers = _own_response_of(each)
-        if isinstance(status, int) and 400 <= status < 600:
-            return status, {name.lower(): value for name, value in headers.items()}
+        with suppress(Exception):  # another library may use these attributes for anything
+            status, headers = _own_response_of(each)
+            if isinstance(status, int) and 400 <= status < 600:
+                return status, {name.lower(): str(value) for name, value in headers.items()}
+    return None, {}
+
+
+def _response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
+    if (response := _http_response_of(error))[0] is not None:
+        return response
     # The frameworks keep the code of an error in a stream only in their own error's text.
     text = " ".join(f"{getattr(each, 'code', '')} {each}" for each in _with_causes(error))
     words = set(re.findall(r"\w+", text.lower()))
@@ -82,13 +111,15 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _own_response_of(error: BaseException) -> tuple[object, Mapping[str, str]]:
+    if isinstance(own := getattr(error, "status", None), int):  # aiohttp and urllib
+        return own, getattr(error, "headers", None) or {}
     response, code = getattr(error, "response", None), getattr(error, "code", None)
     if code == "insufficient_quota":  # OpenAI reports it as 429
         return _NO_CREDIT, {}
     if isinstance(response, Mapping):  # AWS
         metadata = response.get("ResponseMetadata", {})
-        is_throttled = response.get("Error", {}).get("Code") == "ThrottlingException"
-        status = 429 if is_throttled else metadata.get("HTTPStatusCode")
+        is_429 = response.get("Error", {}).get("Code") == "ThrottlingException"
+        status = 429 if is_429 else metadata.get("HTTPStatusCode")
         # Bedrock reports a failure of the model itself as 424.
         return 502 if status == 424 else status, metadata.get("HTTPHeaders", {})
     headers = getattr(error, "headers", None) or getattr(response, "headers", None) or {}

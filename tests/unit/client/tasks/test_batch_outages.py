@@ -1,0 +1,164 @@
+"""A batch task tells a bad item from a service that is down or asks for a pause."""
+
+import asyncio
+import sqlite3
+import urllib.error
+from datetime import timedelta
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from support.tasks import batches
+from timeball.client import App, NonRetryable, Retry, Snooze, Worker
+from timeball.client.testing import RecordingCluster, VirtualCluster
+
+SECOND = timedelta(seconds=1)
+ONCE = Retry(max_attempts=1)
+
+
+class Unknown(Exception):
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+def http_error(status, retry_after=None):
+    headers = {} if retry_after is None else {"Retry-After": str(retry_after)}
+    return Unknown(response=SimpleNamespace(status_code=status, headers=headers))
+
+
+class Service:
+    """A batch task that raises what `error_for` returns for the items and the number of a call."""
+
+    def __init__(self, size, error_for, **options):
+        self.app, self.items = App("shop"), [(n,) for n in range(size)]
+        self.calls, self.times, self.stored = [], [], []
+
+        @self.app.batch(size=size, wait=SECOND / 20, **options)
+        async def store(numbers: list[int]) -> None:
+            self.calls.append(len(numbers))
+            self.times.append(asyncio.get_running_loop().time())
+            if (error := error_for(numbers, len(self.calls))) is not None:
+                raise error
+            self.stored += numbers
+
+        self.task = store
+
+    async def run(self):
+        """Return the items that were not stored."""
+        async with VirtualCluster(tasks=self.app) as cluster:
+            await self.task.aenqueue_many(self.items)
+            await cluster.run_until_idle()
+        assert len(self.stored) == len(set(self.stored))
+        return set(range(len(self.items))) - set(self.stored)
+
+    @property
+    def pauses(self):
+        return [round(after - before, 2) for before, after in pairwise(self.times)]
+
+
+@pytest.mark.parametrize(
+    ("size", "error"),
+    [
+        (500, ConnectionRefusedError),
+        (20, Unknown),
+        (20, lambda: http_error(401)),
+        (20, lambda: http_error(500)),
+        (20, lambda: Unknown(status_code=503, headers=7)),
+    ],
+)
+async def test_outage_costs_five_calls_for_each_attempt(size, error):
+    attempts = 1 if size == 500 else 3
+    service = Service(size, lambda _, call: error() if call <= 5 * attempts else None)
+    assert not await service.run()
+    assert service.calls == attempts * [size, 1, 1, 1, size - 3] + [size]
+    assert service.pauses[:4] == [0.25, 0.5, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("size", "bad", "error"),
+    [
+        (500, {137}, Unknown),
+        (20, {0}, ConnectionRefusedError),
+        (20, {19}, lambda: http_error(500)),
+        (20, {3}, lambda: RuntimeError("cannot index 'rate_limit_error'")),
+        (4, {0, 1, 2}, Unknown),
+        (60, set(range(40)), Unknown),
+        (20, set(range(19)), sqlite3.IntegrityError),
+        (20, set(range(19)), NonRetryable),
+        (20, set(range(19)), lambda: http_error(422)),
+    ],
+)
+async def test_bad_items_die_alone(size, bad, error):
+    service = Service(size, lambda items, _: error() if bad & set(items) else None, retry=ONCE)
+    assert await service.run() == bad
+    assert len(service.calls) <= 21 * len(bad)
+
+
+async def test_outage_that_begins_during_the_search_ends_it():
+    service = Service(100, lambda _, call: None if call == 2 else Unknown(), retry=ONCE)
+    assert len(await service.run()) == 99
+    assert len(service.calls) == 2 + 21 + 10 + 1  # then halves, probes and the last call
+
+
+@pytest.mark.parametrize(
+    ("size", "error"),
+    [
+        (50, lambda: http_error(429, 60)),
+        (1, lambda: http_error(429, 60)),
+        (5, lambda: http_error(503, 60)),
+        (5, lambda: Unknown(status=429, headers={"Retry-After": "60"})),  # as aiohttp's
+        (5, lambda: ExceptionGroup("requests", [http_error(429, 60)])),
+    ],
+)
+async def test_retry_after_delays_all_jobs_without_further_calls(size, error):
+    service = Service(size, lambda _, call: error() if call == 1 else None)
+    assert not await service.run()
+    assert (service.calls, service.pauses) == ([size, size], [60])
+
+
+async def test_429_without_retry_after_follows_the_retry_policy():
+    with urllib.error.HTTPError("/", 429, "slow down", {}, None) as error:
+        service = Service(9, lambda _, call: error if call == 1 else None)
+        assert not await service.run()
+    assert service.calls == [9, 9]
+
+
+@pytest.mark.parametrize("seconds", [50, 90])
+@pytest.mark.parametrize("later", [lambda s: http_error(429, s), lambda s: Snooze(s * SECOND)])
+async def test_delay_during_the_search_also_delays_the_other_jobs(later, seconds):
+    def error_for(_, call):
+        return Unknown() if call == 1 else later(seconds) if call == 2 else None
+
+    service = Service(8, error_for, timeout=SECOND)
+    assert not await service.run()
+    assert service.pauses[1] >= seconds
+
+
+async def test_worker_that_stops_in_a_pause_reports_its_probe_and_releases_the_rest():
+    service = Service(6, lambda *_: Unknown())
+    async with VirtualCluster() as cluster:
+        async with Worker(cluster.client(), tasks=service.app) as worker:
+            jobs = await service.task.aenqueue_many(service.items)
+            await cluster.advance(milliseconds=400)
+            await worker.stop(0)
+        views = [await cluster.client().execution(job.id) for job in jobs]
+    assert sorted(view.attempts[-1].outcome for view in views) == ["failed"] + 5 * ["released"]
+
+
+def test_inline_outage_calls_the_failure_hook_of_each_job():
+    service, failures = Service(9, lambda *_: Unknown(), retry=ONCE), []
+    service.task.on_failure(lambda run: failures.append(run.arguments["numbers"]))
+    with RecordingCluster(service.app, raise_errors=False) as cluster:
+        service.task.enqueue_many(service.items)
+        cluster.run_due()
+    assert (service.calls, sorted(failures)) == ([9, 1, 1, 1, 6], list(range(9)))
+
+
+async def test_process_tells_an_outage_from_bad_items():
+    async with VirtualCluster(tasks=batches.app, patience_s=60) as cluster:
+        for word, sizes in ("down", "11155555"), ("invalid", "11111111"):
+            jobs = await batches.in_process.aenqueue_many([(word,)] * 8)
+            await cluster.run_until_idle()
+            views = [await cluster.client().execution(job.id) for job in jobs]
+            assert "".join(sorted(view.attempts[0].message for view in views)) == sizes
