@@ -16,6 +16,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
+from functools import cached_property
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -35,7 +36,12 @@ GROUP = "timeball.client.compiled"
 
 It is in the client's package, because importing that needs none of the server's dependencies.
 """
-COMPILE_REQUIRES = ["msgspec>=0.23,<1", "mypy[mypyc]>=2.4,<3", "mypy-extensions>=1.2"]
+COMPILE_REQUIRES = [
+    "httptools>=0.6.3,<1",
+    "msgspec>=0.23,<1",
+    "mypy[mypyc]>=2.4,<3",
+    "mypy-extensions>=1.2",
+]
 
 TYPES = Path("build/types/timeball")
 """The package as it is installed, made of links. Type checkers read only directories."""
@@ -45,6 +51,30 @@ TYPE_DECLARATIONS = GENERATED / "timeball/client/__native_compiled.h"
 NAME_DECLARATIONS = GENERATED / "timeball/client/__native_internal_compiled.h"
 OBJECTS = Path("build/objects")
 """Object files, named by a hash of everything that went into them."""
+
+MYPY_SETTINGS = """
+[mypy]
+cache_dir = /dev/null
+explicit_package_bases = True
+ignore_missing_imports = True
+follow_imports = skip
+[mypy-django.*,numpy.*]
+follow_imports_for_stubs = True
+[mypy-timeball.*,httptools.*,msgspec.*]
+follow_imports = silent
+"""
+"""Skips the libraries that only interpreted modules need. `make types` is the strict check."""
+
+GCC_FLAGS = (
+    # These passes are slow on mypyc's long functions, and improve little in them.
+    *("-fno-tree-dominator-opts", "-fno-tree-loop-optimize"),
+    *("-fno-tree-pta", "-fno-tree-dse", "-fno-dse", "-fno-tree-sink", "-fno-tree-reassoc"),
+    *("-fno-ipa-modref", "-fno-ipa-pure-const", "-fno-move-loop-invariants"),
+    *("-fno-if-conversion", "-fno-if-conversion2", "-fno-forward-propagate"),
+    "-ftrack-macro-expansion=0",
+    *("-fpeephole2", "-freorder-blocks-algorithm=stc"),  # cheap parts of -O2
+)
+"""What GCC gets for generated code, in addition to -O1."""
 
 
 def compiled_modules() -> list[Path]:
@@ -112,6 +142,28 @@ def report(message: str) -> None:
     sys.stderr.flush()
 
 
+class Progress:
+    """Shows how much is compiled: as a bar on a terminal, otherwise as a line for each quarter."""
+
+    WIDTH = 30
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._done = 0
+
+    def advance(self, amount: int) -> None:
+        quarters = 4 * self._done // self._total
+        self._done += amount
+        percent = 100 * self._done // self._total
+        if sys.stderr.isatty():
+            bar = "#" * (self.WIDTH * percent // 100)
+            end = "\n" if percent == 100 else "\r"
+            sys.stderr.write(f"timeball: [{bar:.<{self.WIDTH}}] {percent:3} %{end}")
+            sys.stderr.flush()
+        elif percent // 25 > quarters:
+            report(f"compiled {percent} %")
+
+
 def generate_c() -> list[Extension]:
     """Translate the marked modules to C, one file each, and return the extensions to build."""
     from mypyc.build import mypycify
@@ -121,13 +173,12 @@ def generate_c() -> list[Extension]:
     sources = [str(TYPES / path) for path in compiled_modules()]
     report(f"translating {len(sources)} modules to C")
     os.environ["MYPYPATH"] = str(TYPES.parent)
-    # A build environment lacks libraries that only interpreted modules need. `make types` is
-    # the strict check.
-    lenient = ("--config-file=", "--follow-imports=silent", "--ignore-missing-imports")
-    namespaces = ("--namespace-packages", "--explicit-package-bases")
+    settings = GENERATED / "mypy.ini"
+    GENERATED.mkdir()
+    settings.write_text(MYPY_SETTINGS, "utf-8")
     gc.disable()  # mypy keeps nearly everything that it allocates
     extensions = mypycify(
-        [*lenient, *namespaces, *sources],
+        [f"--config-file={settings}", *sources],
         opt_level="2",
         debug_level="0",
         group_name=GROUP,
@@ -135,9 +186,9 @@ def generate_c() -> list[Extension]:
         target_dir=str(GENERATED),
     )
     gc.freeze()  # or the collection at exit takes half as long as the translation
-    for extension in extensions:  # `partition_of_numbers` relies on products that wrap around
-        extension.extra_compile_args = [*extension.extra_compile_args, "-fwrapv"]
     number_literals_per_module()
+    number_temporaries_per_module()
+    hide_declarations()
     throw_with_one_argument()
     return extensions
 
@@ -159,6 +210,29 @@ def number_literals_per_module() -> None:
         arrays.append(f"const long {name}[] = {{{', '.join(local) or 0}}};\n")
     with MAIN_SOURCE.open("a", encoding="utf-8") as main:
         main.writelines(arrays)
+
+
+def number_temporaries_per_module() -> None:
+    """Restart the numbers of labels and temporary variables in each module's C file.
+
+    mypyc counts through all modules, so one new type check would change every later file.
+    """
+    for path in GENERATED.glob("__native_*.c"):
+        parts = re.split(r"(__LL|__tmp)(\d+)", path.read_text("utf-8"))
+        local = {old: str(new) for new, old in enumerate(dict.fromkeys(parts[2::3]))}
+        parts[2::3] = [local[old] for old in parts[2::3]]
+        path.write_text("".join(parts), "utf-8")
+
+
+def hide_declarations() -> None:
+    """Declare that the shared names are in this library, which saves a load at each use.
+
+    mypyc's `-fvisibility=hidden` applies only to definitions.
+    """
+    text = NAME_DECLARATIONS.read_text("utf-8")
+    start, end = text.index("\nextern "), text.rindex("#endif")
+    hidden = f"\n#pragma GCC visibility push(hidden){text[start:end]}#pragma GCC visibility pop\n"
+    NAME_DECLARATIONS.write_text(text[:start] + hidden + text[end:], "utf-8")
 
 
 def throw_with_one_argument() -> None:
@@ -192,33 +266,49 @@ class BuildCore(build_ext):
         report(f"built the compiled core in {time.monotonic() - started:.0f} s")
 
     def build_extensions(self) -> None:
+        self.parallel = int(os.environ.get("TIMEBALL_JOBS") or os.cpu_count() or 1)
         objects = self._name_objects()
-        missing = [
-            (extension, source)
-            for extension in self.extensions
-            for source in extension.sources
-            if not objects[source].exists()
-        ]
-        missing.sort(key=lambda unit: -os.path.getsize(unit[1]))
-        jobs = int(os.environ.get("TIMEBALL_JOBS") or os.cpu_count() or 1)
-        report(f"compiling {len(missing)} of {len(objects)} C files, {jobs} at a time")
-        OBJECTS.mkdir(parents=True, exist_ok=True)
-        pool = ThreadPoolExecutor(jobs)
-        try:
-            started = [pool.submit(self._compile, *unit, objects[unit[1]]) for unit in missing]
-            for count, done in enumerate(as_completed(started), 1):
-                done.result()
-                if count % 10 == 0:
-                    report(f"compiled {count} of {len(missing)}")
-        finally:
-            pool.shutdown(cancel_futures=True)
+        missing = {source: target for source, target in objects.items() if not target.exists()}
+        report(f"compiling {len(missing)} of {len(objects)} C files, {self.parallel} at a time")
+        if missing:
+            self._compile_all(missing)
         for unused in set(OBJECTS.iterdir()) - set(objects.values()):
             unused.unlink()
-        report("linking")
         for extension in self.extensions:
             extension.extra_objects = [str(objects[source]) for source in extension.sources]
             extension.sources = []
+        # A wheel must not look for libraries in a directory of the machine that built it.
+        linker = self.compiler.linker_so
+        linker[:] = [word for word in linker if not word.startswith("-Wl,-rpath,")]
         super().build_extensions()
+
+    @cached_property
+    def _compiler_version(self) -> bytes:
+        command = self.compiler.compiler_so
+        if shutil.which(command[0]) is None:
+            sys.exit(
+                f"timeball: TIMEBALL_COMPILE=1 needs a C compiler, and '{command[0]}' was not"
+                " found. Install one, name it in CC, or unset TIMEBALL_COMPILE."
+            )
+        return subprocess.run([*command, "--version"], capture_output=True, check=False).stdout
+
+    @property
+    def _is_gcc(self) -> bool:
+        return b"Free Software Foundation" in self._compiler_version
+
+    @property
+    def _library(self) -> Extension:
+        return next(each for each in self.extensions if each.name.startswith(GROUP))
+
+    def _command(self, source: Path) -> list[str]:
+        """Return the compiler and its flags. Only mypyc's runtime, which is small, keeps -O2."""
+        command = [*self.compiler.compiler_so, *self._library.extra_compile_args, "-fno-plt"]
+        command.append("-fwrapv")  # `partition_of_numbers` relies on products that wrap around
+        if source.name.startswith("__native") or source.is_relative_to(GENERATED / "timeball"):
+            command += ["-O1", "-w", *(GCC_FLAGS if self._is_gcc else ())]
+            if source != NAME_DECLARATIONS:  # a precompiled header has to come first
+                command += ["-include", str(NAME_DECLARATIONS)]
+        return command
 
     def _name_objects(self) -> dict[str, Path]:
         """Return the object file of each source.
@@ -226,21 +316,14 @@ class BuildCore(build_ext):
         Every module includes the declarations of all modules, but depends only on the layouts
         of classes and on the functions and variables that it names.
         """
-        command = self.compiler.compiler_so
-        if shutil.which(command[0]) is None:
-            sys.exit(
-                f"timeball: TIMEBALL_COMPILE=1 needs a C compiler, and '{command[0]}' was not"
-                " found. Install one, name it in CC, or unset TIMEBALL_COMPILE."
-            )
-        compiler = subprocess.run([command[0], "--version"], capture_output=True, check=False)
-        tools = (sys.version, version("mypy"), compiler.stdout, command)
+        tools = (sys.version, version("mypy"), self._compiler_version)
         layouts = TYPE_DECLARATIONS.read_text("utf-8")
         declarations = declarations_by_name(NAME_DECLARATIONS.read_text("utf-8"))
         objects = {}
         for extension in self.extensions:
             for source in extension.sources:
                 text = Path(source).read_text("utf-8")
-                inputs = [tools, extension.extra_compile_args, text]
+                inputs = [tools, self._command(Path(source)), text]
                 if NAME_DECLARATIONS.name in text:
                     used = sorted(declarations.keys() & set(re.findall(r"\w+", text)))
                     inputs += [layouts, [declarations[name] for name in used]]
@@ -248,14 +331,33 @@ class BuildCore(build_ext):
                 objects[source] = OBJECTS / f"{Path(source).stem}-{digest}.o"
         return objects
 
-    def _compile(self, extension: Extension, source: str, target: Path) -> None:
-        (compiled,) = self.compiler.compile(
-            [source],
-            output_dir=self.build_temp,
-            include_dirs=[*extension.include_dirs, str(MAIN_SOURCE.parent)],
-            extra_postargs=extension.extra_compile_args,
-        )
-        shutil.move(compiled, target)
+    def _compile_all(self, objects: dict[str, Path]) -> None:
+        OBJECTS.mkdir(parents=True, exist_ok=True)
+        if self._is_gcc:
+            self._compile(NAME_DECLARATIONS, NAME_DECLARATIONS.with_suffix(".h.gch"))
+        # Starting the compiler takes about as long as compiling 20 kB.
+        work = {source: os.path.getsize(source) + 20_000 for source in objects}
+        progress = Progress(sum(work.values()))
+        progress.advance(0)
+        pool = ThreadPoolExecutor(self.parallel)
+        try:
+            started = {
+                pool.submit(self._compile, Path(source), objects[source]): work[source]
+                for source in sorted(work, key=work.__getitem__, reverse=True)
+            }
+            for done in as_completed(started):
+                done.result()
+                progress.advance(started[done])
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    def _compile(self, source: Path, target: Path) -> None:
+        directories = (*self._library.include_dirs, MAIN_SOURCE.parent, *self.include_dirs)
+        command = [*self._command(source), *(f"-I{each}" for each in directories)]
+        partial = target.with_suffix(".partial")  # an interrupted build must not be cached
+        if subprocess.run([*command, "-c", source, "-o", partial], check=False).returncode:
+            sys.exit(f"timeball: {command[0]} could not compile {source}")
+        partial.replace(target)
 
 
 def main() -> None:
