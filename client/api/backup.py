@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -119,6 +118,8 @@ def _atomic_file(path: Path, overwrite: bool) -> Iterator[IO[bytes]]:
     if path.exists() and not overwrite:
         raise FileExistsError(errno.EEXIST, "File exists", str(path))
     path = path.resolve()  # write through a symbolic link instead of replacing it
+    import tempfile  # slow to import
+
     descriptor, partial = tempfile.mkstemp(".partial", f".{path.name[:100]}.", path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:

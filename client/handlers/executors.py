@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import pickle
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -74,6 +73,8 @@ def is_async(function: Callable[..., object]) -> bool:
 def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerSpec:
     """Return `chosen`. Raises TypeError if it runs in a process that could not import it."""
     if chosen.run_in == "process":
+        import pickle  # slow to import
+
         try:
             pickle.dumps(chosen.function)
         except (pickle.PicklingError, AttributeError, TypeError) as error:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import codecs
 import dataclasses
-import difflib
 import functools
 import json
 import re
@@ -191,6 +190,8 @@ def one_of(choices: Iterable[str]) -> str:
 def suggestion(name: str, known: Iterable[str]) -> str:
     """Return `` (did you mean 'x'?)`` if `name` is close to a known name, else nothing."""
     folded = {each.lower(): each for each in known}
+    import difflib  # slow to import
+
     close = difflib.get_close_matches(name[:_MAX_SHOWN].lower(), folded, n=1)
     return f" (did you mean {folded[close[0]]!r}?)" if close else ""
 

@@ -12,8 +12,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from timeball.client.store.aws_profile import read_profile
-
 log = logging.getLogger("timeball.client")
 
 _CLIENT_OPTIONS = frozenset({
@@ -83,6 +81,8 @@ class BucketOptions:
         """The URL takes precedence over the variables, and those over the profile."""
         chosen = [n if n in in_url else f"AWS_{n.upper()}" for n in _AWS_FILES if n in given]
         has_endpoint = not given.keys().isdisjoint(_S3_ENDPOINTS)
+        from timeball.client.store.aws_profile import read_profile  # slow to import
+
         profile = read_profile(given) if chosen or in_url.isdisjoint(_S3_ENDPOINTS) else {}
         if profile is None and not has_endpoint:
             raise ValueError(f"{chosen[0]} names no profile in the AWS files: correct or unset it")

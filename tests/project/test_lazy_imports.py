@@ -9,6 +9,7 @@ import timeball.client
 
 WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"]
 SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
+RARELY_NEEDED = ["configparser", "difflib", "importlib.metadata", "pickle", "pkgutil", "tempfile"]
 FRAMEWORKS = ["pydantic_ai", "agents", "openai", "langchain", "langchain_core", "langgraph"]
 OLD_NAMES = """
 import timeball.client as client
@@ -28,8 +29,9 @@ assert client.messages.dead is client.messages.dead_letters
             [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
         ),
         (
-            "from timeball import App, NotFound, Outbox, Retry, Workflow, configure, task",
-            [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
+            "from timeball import App, NotFound, Outbox, Retry, Workflow, configure, task\n"
+            "@App('shop').task\ndef add(a: int, b: int) -> int: ...\nadd.envelope(1, 2)",
+            [*WORKER, *SERVER, *RARELY_NEEDED, "timeball.client.handlers.process_pool", "click"],
         ),
         ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),

@@ -8,7 +8,6 @@ Sleeps are redirected only while a task with a soft timeout runs in a thread:
 
 from __future__ import annotations
 
-import pkgutil
 import sys
 import threading
 import time
@@ -34,6 +33,8 @@ class _Proxy:
         return getattr(real_sleep, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        import pkgutil  # slow to import
+
         return pkgutil.resolve_name, ("time:sleep",)
 
 
