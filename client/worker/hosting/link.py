@@ -82,6 +82,7 @@ class Abandoned(msgspec.Struct, frozen=True):
 class Status(msgspec.Struct, frozen=True):
     """What a process tells its supervisor.
 
+    "starting" only names `directories`.
     "ready" means that its code has started, whether or not it reaches the cluster.
     "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
     that the cluster instructed it to exit or its queues are empty. "retiring" asks for a
@@ -89,7 +90,9 @@ class Status(msgspec.Struct, frozen=True):
     does. "health" carries a `report`, if the worker has a health endpoint.
     """
 
-    state: Literal["ready", "failed", "refused", "terminated", "retiring", "leaving", "health"]
+    state: Literal[
+        "starting", "ready", "failed", "refused", "terminated", "retiring", "leaving", "health"
+    ]
     error: str = ""
     directories: list[str] = []
     """Where its source files are."""

@@ -8,6 +8,7 @@ import inspect
 import os
 import sys
 import sysconfig
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable
@@ -41,13 +42,18 @@ def location_of_error(error: BaseException) -> str:
     """Return the innermost line of the user's code in a traceback, or else its last line."""
     if isinstance(error, SyntaxError) and error.filename and _is_user_file(error.filename):
         return location(error.filename, error.lineno)
-    frames = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
-    return innermost(frames)
+    return location_in(traceback.walk_tb(error.__traceback__))
 
 
-def location_of_frame(frame: FrameType | None) -> str:
-    """Like `location_of_error`, for a running frame and its callers."""
-    return innermost([(one.filename, one.lineno or 0) for one in traceback.extract_stack(frame)])
+def stack_of(thread: threading.Thread) -> list[tuple[FrameType, int]]:
+    """List the frames and lines that a thread runs, the outermost first."""
+    frame = sys._current_frames().get(thread.ident or 0)
+    return [] if frame is None else list(traceback.walk_stack(frame))[::-1]
+
+
+def location_in(stack: Iterable[tuple[FrameType, int]]) -> str:
+    """Like `location_of_error`, for a stack."""
+    return innermost([(frame.f_code.co_filename, line) for frame, line in stack])
 
 
 def innermost(frames: list[tuple[str, int]]) -> str:
@@ -77,6 +83,15 @@ def source_directories(error: BaseException | None = None) -> list[str]:
     if error is not None:
         files += [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
         files.append(getattr(error, "filename", None))
+    return _directories(files)
+
+
+def running_directories() -> list[str]:
+    """List the directories of the user's code that the main thread runs; from any thread."""
+    return _directories(frame.f_code.co_filename for frame, _ in stack_of(threading.main_thread()))
+
+
+def _directories(files: Iterable[object]) -> list[str]:
     own = [file for file in files if isinstance(file, str) and _is_user_file(file)]
     return sorted({os.getcwd(), *(os.path.dirname(os.path.abspath(file)) for file in own)})
 

@@ -32,7 +32,12 @@ from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
 from timeball.client.worker.hosting.link import EXIT_S, Abandoned, Status, SupervisorLink
-from timeball.client.worker.hosting.locations import location_of_frame, summary
+from timeball.client.worker.hosting.locations import (
+    location_in,
+    running_directories,
+    stack_of,
+    summary,
+)
 from timeball.client.worker.hosting.readiness import MAX_CLAIM_DELAY_S, log_readiness
 from timeball.client.worker.hosting.slow_start import explaining_delay
 from timeball.client.worker.hosting.supervisor import Supervisor
@@ -117,6 +122,9 @@ class WorkerProcess:
     `parent` is the link to its supervisor, or else the supervisor that it can become. Call `close`
     at the end.
     """
+
+    reloads = False
+    """Whether the supervisor watches the sources, which must include a module that hangs."""
 
     def __init__(
         self, parent: SupervisorLink | Supervisor, timeouts: StopTimeouts, probe: Probe | None
@@ -253,6 +261,8 @@ class WorkerProcess:
         if self._link is not None:
             self._ask_for_replacement()
             self._link.send(None)
+            if self.reloads and session is None:
+                self._link.send(Status("starting", directories=running_directories()))
             self._send_report()
 
     def _send_report(self) -> None:
@@ -394,11 +404,10 @@ class ExitDeadline:
 
 def _describe_threads() -> str:
     """Name the threads that keep the interpreter from exiting, and where each one is."""
-    frames = sys._current_frames()
     return ", ".join(
-        f"thread {thread.name!r} is at {location_of_frame(frame)}"
+        f"thread {thread.name!r} is at {location_in(stack)}"
         for thread in threading.enumerate()
-        if not thread.daemon and (frame := frames.get(thread.ident or 0)) is not None
+        if not thread.daemon and (stack := stack_of(thread))
     )
 
 

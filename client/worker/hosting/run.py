@@ -152,6 +152,7 @@ def run_worker(
     if server is not None:
         server.probe = probe
     process = WorkerProcess(parent, timeouts, probe)
+    process.reloads = reload
 
     async def work() -> None:
         async with Client(connection, middleware=configured_middleware()) as client:
@@ -193,6 +194,8 @@ def run_worker(
         chain = application.with_django(chain)
         if recycles:
             chain.insert(0, Recycler(max_jobs, max_memory_bytes, process.recycle))
+        if link is not None and reload:  # a start-up hook may hang
+            link.send(Status("starting", directories=source_directories()))
         if first:
             log_banner(connection.urls, served, slots)
         asyncio.run(work())

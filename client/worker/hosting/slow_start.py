@@ -7,14 +7,16 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import FrameType
 
 from timeball.client.runtime.logs import enable_own_loggers
 from timeball.client.transport import guards
-from timeball.client.worker.hosting.locations import location_of_frame
+from timeball.client.worker.hosting.locations import location_in, stack_of
 
 log = logging.getLogger("timeball.worker")
 
 NOTICE_S = 15.0
+_NOT_THE_APPLICATION = {"timeball", *sys.stdlib_module_names}
 
 
 @contextmanager
@@ -23,20 +25,25 @@ def explaining_delay(activity: str, remedy: str) -> Iterator[None]:
 
     The wait is not refused, because another worker may run that job.
     """
-    thread, ended, has_waited = threading.get_ident(), threading.Event(), False
+    thread, ended, has_waited = threading.current_thread(), threading.Event(), False
+    callers = len(stack_of(thread)) - 3  # all but `__enter__`, this generator and `stack_of`
+
+    def line() -> str:
+        return location_in(each for each in stack_of(thread)[callers:] if _is_application(each[0]))
 
     def before_wait() -> None:
         nonlocal has_waited
         if not has_waited:
             has_waited = True
             _warn(
-                f"{_line_of(thread)} waits for a job while this process is {activity}, so it hangs "
-                f"unless another worker runs that job; {remedy}"
+                f"{line() or 'a call'} waits for a job while this process is {activity}, so it "
+                f"hangs unless another worker runs that job; {remedy}"
             )
 
     def watch() -> None:
         while not ended.wait(NOTICE_S):
-            _warn(f"this process is still {activity}, at {_line_of(thread)}")
+            where = line()  # none while an async hook awaits
+            _warn(f"this process is still {activity}" + (where and f", at {where}"))
 
     threading.Thread(target=watch, name="timeball-start", daemon=True).start()
     guards.BEFORE_WAIT.append(before_wait)
@@ -47,8 +54,8 @@ def explaining_delay(activity: str, remedy: str) -> Iterator[None]:
         ended.set()
 
 
-def _line_of(thread: int) -> str:
-    return location_of_frame(sys._current_frames().get(thread))
+def _is_application(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _NOT_THE_APPLICATION
 
 
 def _warn(text: str) -> None:

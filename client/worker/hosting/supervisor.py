@@ -366,7 +366,7 @@ class Supervisor:
             process.report = status.report
             if self.health is not None:
                 self.health.add(status.report.counters)
-        else:
+        elif status.state != "starting":
             process.last = status
         if status.state == "ready":
             process.ready_s = time.monotonic()

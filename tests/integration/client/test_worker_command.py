@@ -70,6 +70,16 @@ async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(proje
     assert "Traceback" not in dev.output
 
 
+async def test_worker_that_hangs_at_import_says_why_and_reloads_the_fix(project):
+    fixed = f"from timeball import task\n@task(queue={project.queue!r})\ndef add(): ...\n"
+    (module := project.directory / "shop" / "sums.py").parent.mkdir()
+    module.write_text(fixed + "add.enqueue().result()")
+    worker = await project.run("worker shop.sums --reload")
+    await worker.expect("shop/sums.py:4 waits for a job")
+    module.write_text(fixed)
+    await worker.ready()
+
+
 async def test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt(project):
     slow = await project.submit(until="go")
     worker = await project.run("worker tasks --max-jobs 4 --drain 1ms")
