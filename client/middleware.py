@@ -29,6 +29,7 @@ from timeball.client.api.create_middleware import (
     for_create_many,
 )
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.error_frames import free_later
 from timeball.client.handlers.outcomes import Prepared
 
 __all__ = [
@@ -65,6 +66,7 @@ async def call_through(
         try:
             result = await handle(context)
         except BaseException as error:
+            free_later(context, error, call_through)
             context.follow_ups = earlier  # middleware may call the handler again
             if context.durable and (hidden := context.durable.error_to_report(error)) is not error:
                 raise hidden from None

@@ -24,6 +24,7 @@ from timeball.client.durable.methods.requests import RequestCall
 from timeball.client.durable.record.checkpoint_values import is_raised
 from timeball.client.durable.replay.waits import MAX_STAY_MS
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
+from timeball.client.handlers.error_groups import is_only
 from timeball.client.handlers.outcomes import failed, original_error
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.messages import Checkpoint, Delivery, Suspension
@@ -137,7 +138,7 @@ class Replayer:
                 "the task enqueues in a transaction or in a thread of its own, which every replay "
                 "repeats; move that into a checkpoint",
             )
-        if error and not isinstance(error, RetryLater):
+        if error and not is_only(error, RetryLater):
             failure = failed(error, context)
             return Verdict("error", f"the replay raises {failure.error_type}: {failure.message}")
         stored, made = {each.name for each in calls}, {each.name for each in replay.calls}

@@ -17,21 +17,16 @@ from timeball.client.django import jobs
 from timeball.client.django.declarations import DeclaredDjangoTask, parameters_of
 from timeball.client.django.jobs import DjangoCall, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base, root, signals
-from timeball.client.handlers.context import (
-    ExecutionCancelled,
-    ExecutionContext,
-    NonRetryable,
-    RetryLater,
-    current_execution,
-)
+from timeball.client.handlers.context import ExecutionContext, RetryLater, current_execution
 from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
+from timeball.client.handlers.error_groups import is_cancellation, is_only, unwrap_snooze
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
     check_result,
     failed,
+    is_non_retryable,
     is_one_of,
-    is_stored_failure,
 )
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView, Retry, is_reference
 from timeball.client.tasks import Task
@@ -112,9 +107,9 @@ class _DjangoFit(Fit):
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
     """As in Django's backends, any error is. A worker's signals raise no `KeyboardInterrupt`."""
-    if context.is_interrupted and isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+    if context.is_interrupted and is_cancellation(error):
         return False
-    return not (context.suspending or isinstance(error, Suspended))
+    return not (context.suspending or isinstance(unwrap_snooze(error), Suspended))
 
 
 def _is_ended_by_loop(error: BaseException) -> bool:
@@ -174,10 +169,10 @@ class _Attempt:
         return RemoteError(failure, error)
 
     def _is_final(self, error: BaseException) -> bool:
-        if isinstance(error, NonRetryable | RetryLater):
-            return isinstance(error, NonRetryable)
-        if is_stored_failure(error):
+        if is_non_retryable(error):
             return True
+        if is_only(error, RetryLater):
+            return False
         retry = getattr(self._backend, "retry", None)  # another kind of backend has none
         return not isinstance(retry, Retry) or is_one_of(error, retry.non_retryable_errors)
 

@@ -30,7 +30,6 @@ from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCa
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import checked_name
-from timeball.client.durable.record.raised import Raised
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter, writer_over
 from timeball.client.durable.replay.agent_runs import AgentRuns
@@ -41,6 +40,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, masker_of
 from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, Snooze, Suspended
 from timeball.client.handlers.enqueue_log import Enqueues
+from timeball.client.handlers.error_groups import is_cancellation, is_only
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.handlers.user_line import user_line
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, Suspension
@@ -351,9 +351,7 @@ class DurableRun:
             run_sync(self._table.store_changes(outcome, True))
         if isinstance(outcome, Snooze):
             self._decision.expect(outcome)
-        elif not isinstance(outcome, BaseException) or isinstance(
-            original_error(outcome), ExecutionCancelled | asyncio.CancelledError
-        ):
+        elif not isinstance(outcome, BaseException) or is_cancellation(original_error(outcome)):
             self._end_cleanup()
         if self.suspension is None:
             if isinstance(outcome, BaseException):
@@ -364,11 +362,10 @@ class DurableRun:
             error = self._decision.error
             return outcome if is_failure or error is None else error
         execution = self._context.execution_id
-        expected = Suspended | ExecutionCancelled
-        if isinstance(outcome, Exception) and not isinstance(original_error(outcome), expected):
+        expected = Suspended, ExecutionCancelled
+        if isinstance(outcome, Exception) and not is_only(original_error(outcome), *expected):
             trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
-        self._call_runner.raised = Raised(self._context)
         return Suspended()
 
     async def _return_messages(self, blocking: bool) -> None:
@@ -393,6 +390,15 @@ class DurableRun:
         self._table.streams.rewind()
         self._waits.sequencer.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
+
+    def free_values(self) -> None:
+        """Drop the calls, errors and asyncio tasks of a run that has ended.
+
+        They refer to the handler's values, and the parts of a run form reference cycles.
+        """
+        self._call_runner.free_values()
+        self._waits.free_values()
+        self._decision.free_values()
 
     def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
         """Replace the writer's `on_call`."""

@@ -117,7 +117,10 @@ class _Contained(Coroutine[Any, Any, Any]):
         return self._step(self._coroutine.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return self._step(self._coroutine.throw, *error)
+        try:
+            return self._step(self._coroutine.throw, *error)
+        finally:
+            del error  # its traceback has this frame, which would make a cycle
 
     def close(self) -> None:
         self._coroutine.close()
@@ -129,3 +132,5 @@ class _Contained(Coroutine[Any, Any, Any]):
             return resume(*arguments)
         except (SystemExit, KeyboardInterrupt) as error:
             raise HandlerExited(error) from error
+        finally:
+            del arguments  # as in `throw`

@@ -23,6 +23,7 @@ from timeball.client.handlers.context import (
     RetryLater,
     masker_of,
 )
+from timeball.client.handlers.error_groups import is_only, leaves
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import (
@@ -105,10 +106,12 @@ def error_type_of(error: BaseException) -> str:
 
 
 def is_one_of(error: BaseException, names: Collection[str]) -> bool:
-    """Return whether an error's class or a base class is named, with or without its module."""
-    return not isinstance(error, RetryLater) and any(
+    """Return whether a class of an error or of a member is named, with or without its module."""
+    return not is_only(error, RetryLater) and any(
         prefix + base.__qualname__ in names
-        for base in type(error).__mro__
+        for each in (error, *leaves(error))
+        if not isinstance(each, RetryLater)
+        for base in type(each).__mro__
         for prefix in ("", f"{base.__module__}.", f"{stored_module(base)}.")
     )
 
@@ -143,10 +146,10 @@ def is_final(error: BaseException, context: ExecutionContext) -> bool:
 def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bool:
     if isinstance(error, RemoteError):
         return error.failure.non_retryable
-    if is_stored_failure(error):
+    if is_non_retryable(error):
         return True
-    if isinstance(error, NonRetryable) or context is None:
-        return isinstance(error, NonRetryable)
+    if context is None:
+        return False
     names = context.delivery.non_retryable_errors
     if error_type_of(error) in names:
         return False  # the cluster recognises the exact name itself, and gives that as the reason
@@ -154,13 +157,17 @@ def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bo
     return unlisted or is_one_of(error, names)
 
 
-def is_stored_failure(error: BaseException) -> bool:
-    """Whether every replay would raise this again, also from a `TaskGroup`."""
+def is_non_retryable(error: BaseException) -> bool:
+    """Whether an error or a member of it asks for no retry, or every replay would raise it."""
+    return _asks_for_no_retry(error) or is_only(error, FailsEveryRun)
+
+
+def _asks_for_no_retry(error: BaseException) -> bool:
     if NON_RETRYABLE_MARK in vars(error):
         return True
-    if isinstance(error, BaseExceptionGroup):
-        return all(map(is_stored_failure, error.exceptions))
-    return isinstance(error, FailsEveryRun)
+    if isinstance(error, NonRetryable):
+        return not isinstance(error, FailsEveryRun)
+    return isinstance(error, BaseExceptionGroup) and any(map(_asks_for_no_retry, error.exceptions))
 
 
 def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
@@ -176,7 +183,7 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
     if isinstance(error, RemoteError):
         return error.failure
     error, error_type = _unwrapped(error), error_type_of(error)
-    after_ms = _retry_after_ms(error)
+    after_ms = requested_delay_ms(error)
     masker = masker_of(context)
     return Failed(
         error_type=error_type,
@@ -187,12 +194,12 @@ def failed(error: BaseException, context: ExecutionContext | None = None) -> Fai
     )
 
 
-def _retry_after_ms(error: BaseException) -> int | None:
+def requested_delay_ms(error: BaseException) -> int | None:
     """Return the delay that an error asks for. A group gets the longest of its members."""
     if isinstance(error, RetryLater):
         return getattr(error, "after_ms", None)
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    delays_ms = [vars(error).get(RETRY_AFTER_MARK), *map(_retry_after_ms, members)]
+    delays_ms = [vars(error).get(RETRY_AFTER_MARK), *map(requested_delay_ms, members)]
     return max((each for each in delays_ms if each is not None), default=None)
 
 

@@ -25,6 +25,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import partial
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
@@ -45,6 +46,8 @@ from timeball.client.handlers.context import (
     masker_of,
 )
 from timeball.client.handlers.durable_methods import Durable, Snooze
+from timeball.client.handlers.error_frames import ERRORS_NOTE, free_frames, free_later
+from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
@@ -161,7 +164,7 @@ def _outcome(
             return durable.suspension
     if isinstance(ended, bytes):
         return ended
-    obeyed = isinstance(ended, ExecutionCancelled | LeaseLost) and context.interrupted
+    obeyed = context.interrupted and is_only(ended, ExecutionCancelled, LeaseLost)
     return None if obeyed else failed(ended, context)
 
 
@@ -215,19 +218,22 @@ class _Child:
                 if not logging.root.handlers:  # else the program has configured logging here too
                     logging.root.setLevel(run.log_level)
                     logging.root.addHandler(_Relay(self._send_record))
-                ended = bytes(encode_result(call_plain(function, context)))
+                ended = bytes(encode_result(copy_context().run(call_plain, function, context)))
             except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise
-                ended = error
+                free_later(context, error)
+                ended = unwrap_snooze(error)
             outcome = _outcome(ended, context)
+            free_frames(context)
             del ended
             self._context = None
             for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
                 with contextlib.suppress(AttributeError, OSError, ValueError):
                     stream.flush()
-            if context.notes:
-                self._send(Update(context.token, _add_notes, (context.notes,)))
+            # A thread that the handler has left may still add an error, which cannot be pickled.
+            if notes := {k: v for k, v in context.notes.copy().items() if k != ERRORS_NOTE}:
+                self._send(Update(context.token, _add_notes, (notes,)))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             last = (context.packed_progress, context.warnings)
             self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))

@@ -1,6 +1,8 @@
 """Registers the hooks of an app or a task, and runs a task between them, wherever it runs.
 
-    before_run ──▶ the task ──▶ on_retry or on_failure, if it has failed ──▶ after_run
+    before_run ──▶ the task, inside around_run ──▶ on_retry or on_failure ──▶ after_run
+
+`around_run` ends before the outcome is decided, because a commit in it can still fail the attempt.
 
 A failure that does not pass through here, such as a crash, gets its hooks from the worker; see
 `worker.failures`. `claim` makes sure that only one of the two calls them.
@@ -8,12 +10,11 @@ A failure that does not pass through here, such as a crash, gets its hooks from 
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
@@ -21,9 +22,11 @@ from typing import Any, Protocol, TypeVar
 from timeball.client.api.sync_client import run_sync
 from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
+from timeball.client.handlers.error_groups import is_cancellation, unwrap_snooze
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, check_result, is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.hooks.around import enter_async, enter_blocking
 from timeball.client.hooks.enqueue import OutgoingJob
 from timeball.client.hooks.registry import (
     AsyncCaller,
@@ -108,9 +111,13 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
     try:
         for hook in hooks.of_run.get("before_run", ()):
             call_blocking(hook, run)
-        return run_sync(_succeeded(run, handler(context), blocking=True))
+        if (around := hooks.of_run.get("around_run")) is None:
+            return run_sync(_succeeded(run, handler(context), blocking=True))
+        with ExitStack() as stack:
+            enter_blocking(stack, around, run)
+            return run_sync(_succeeded(run, handler(context), blocking=True))
     except BaseException as error:
-        run.error = error
+        run.result, run.error = None, unwrap_snooze(error)
         raise
     finally:
         if os.getpid() == pid:  # else a child that the task forked is exiting
@@ -127,12 +134,13 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
     try:
         for hook in hooks.of_run.get("before_run", ()):
             await caller.call(hook, run)
-        result = await handler(context)
-        if context.follow_ups is not None:
-            await context.follow_ups.finish()
-        return await _succeeded(run, result, blocking=False)
+        if (around := hooks.of_run.get("around_run")) is None:
+            return await _succeeded(run, await handler(context), blocking=False)
+        async with AsyncExitStack() as stack:
+            await enter_async(stack, around, run)
+            return await _succeeded(run, await handler(context), blocking=False)
     except BaseException as error:
-        run.error = error
+        run.result, run.error = None, unwrap_snooze(error)
         raise
     finally:
         if not isinstance(run.error, GeneratorExit):  # the event loop has been closed
@@ -182,11 +190,12 @@ def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
         raise
     except BaseException as error:
         log.exception(
-            "the %s hook %s of task %r (execution %s) failed",
+            "the %s hook %s of task %r (execution %s) failed%s",
             kind,
             name_of(hook),
             run.task.name,
             run.context.execution_id,
+            "; it runs outside around_run" if "around_run" in run.task._hooks.of_run else "",
             extra=OBSERVED,
         )
         for observer in OBSERVERS:
@@ -194,6 +203,8 @@ def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
 
 
 async def _succeeded(run: TaskRun, result: object, blocking: bool) -> object:
+    if not blocking and run.context.follow_ups is not None:
+        await run.context.follow_ups.finish()
     if run.context.durable is not None:
         run.context.durable.check()
     await check_result(result, run.context, blocking)
@@ -231,7 +242,7 @@ def _ends_overdue_cleanup(run: TaskRun) -> bool:
     context, table = run.context, run.context.delivery.durable
     if table is None or not table.overdue or context.is_interrupted or context.suspending:
         return False
-    return isinstance(run.error, ExecutionCancelled | asyncio.CancelledError)
+    return run.error is not None and is_cancellation(run.error)
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
@@ -241,9 +252,9 @@ def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
             return False
         if context.error is not None:
             return isinstance(context.error, AttemptTimedOut)
-        if isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+        if is_cancellation(error):
             return False
-    if context.cleaning_up and isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+    if context.cleaning_up and is_cancellation(error):
         return False
     access = context.worker_access
     return access is None or not access.is_caused_by_signal(error)
@@ -265,6 +276,15 @@ class HookMethods:
     def before_run(self, hook: RunHook, /) -> RunHook:
         """Call `hook` with a `TaskRun` before each attempt. If it raises, the attempt fails."""
         self._hooks.add("before_run", hook)
+        return hook
+
+    def around_run(self, hook: RunHook, /) -> RunHook:
+        """Run each attempt's function at the `yield` of `hook`, a generator that takes a `TaskRun`.
+
+        As with `contextmanager`, what the task raises is raised at the `yield`, but the hook cannot
+        suppress it. If the hook raises, the attempt fails. The other hooks run outside this one.
+        """
+        self._hooks.add("around_run", hook)
         return hook
 
     def after_run(self, hook: RunHook, /) -> RunHook:

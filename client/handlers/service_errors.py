@@ -13,12 +13,8 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 
-from timeball.client.handlers.context import (
-    NON_RETRYABLE_MARK,
-    RETRY_AFTER_MARK,
-    NonRetryable,
-    RetryLater,
-)
+from timeball.client.handlers.context import RETRY_AFTER_MARK, NonRetryable, RetryLater
+from timeball.client.handlers.outcomes import is_non_retryable, requested_delay_ms
 
 _TRANSIENT_STATUSES = (408, 409, 425, 429)
 _ABOUT_CALLER = (401, 402, 403, 404, 405, 407)
@@ -144,12 +140,9 @@ def mark_wait(error: BaseException, seconds: float | None) -> None:
 
 def copy_marks(cause: BaseException, error: BaseException) -> None:
     """Keep what a tool has decided about retries, although a framework has wrapped its error."""
-    if isinstance(cause, NonRetryable) or NON_RETRYABLE_MARK in vars(cause):
+    if is_non_retryable(cause):
         NonRetryable.mark(error)
-    after_ms = (
-        cause.after_ms if isinstance(cause, RetryLater) else vars(cause).get(RETRY_AFTER_MARK)
-    )
-    if after_ms is not None:
+    if (after_ms := requested_delay_ms(cause)) is not None:
         RetryLater.mark(error, timedelta(milliseconds=after_ms))
 
 

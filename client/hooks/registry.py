@@ -18,7 +18,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context, copy_context
+from contextvars import Context, Token, copy_context
 from typing import Any, Literal, TypeVar
 
 from timeball.client.messages import clip
@@ -27,7 +27,9 @@ from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
 
 Hook = Callable[[Any], object]
-HookKind = Literal["before_enqueue", "before_run", "after_run", "on_retry", "on_failure"]
+HookKind = Literal[
+    "before_enqueue", "before_run", "around_run", "after_run", "on_retry", "on_failure"
+]
 _MISSING = object()
 T = TypeVar("T")
 
@@ -74,16 +76,28 @@ def name_of(hook: Hook) -> str:
     return repr(getattr(hook, "__qualname__", hook))
 
 
+def is_generator(hook: Callable[..., object]) -> bool:
+    """Return whether a hook is a plain or async generator function, also under a decorator."""
+    forms = (hook, inspect.unwrap(hook), type(hook).__call__)
+    return any(inspect.isgeneratorfunction(x) or inspect.isasyncgenfunction(x) for x in forms)
+
+
 def _check(kind: HookKind, hook: Hook) -> None:
     if not callable(hook) or isinstance(getattr(hook, "_hooks", None), Hooks):
         raise TypeError(
             f"{kind} takes a plain or async function, got {clip(repr(hook), 80)}; to run a task, "
             "enqueue it in that function"
         )
-    if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+    if kind == "around_run":
+        if not is_generator(hook):
+            raise TypeError(
+                f"the around_run hook {name_of(hook)} must be a generator: write `yield` where the "
+                "task should run"
+            )
+    elif inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise TypeError(
-            f"the hook {name_of(hook)} is a generator, so its body would never run: split it into "
-            "a before_run and an after_run function"
+            f"the hook {name_of(hook)} is a generator, so its body would never run: only "
+            "around_run takes one"
         )
     try:
         inspect.signature(hook).bind(None)
@@ -116,7 +130,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
             run_in_new_loop(waiting)
     finally:
         for variables in ended:
-            _adopt(variables)
+            adopt(variables)
 
 
 class AsyncCaller:
@@ -146,19 +160,19 @@ class AsyncCaller:
                     None, variables.run, self._call_plain, hook, argument
                 )
             finally:
-                _adopt(variables)
+                adopt(variables)
         if inspect.isawaitable(result):
             await result
 
     def _call_plain(self, hook: Hook, argument: object) -> object:
         with self._lock:
-            self._shared.run(_adopt, copy_context())
+            self._shared.run(adopt, copy_context())
             try:
                 return self._shared.run(hook, argument)
             except StopIteration as error:  # a future cannot carry it, and would never end
                 raise RuntimeError("the hook raised StopIteration") from error
             finally:
-                _adopt(self._shared)
+                adopt(self._shared)
 
 
 def _worker_loop() -> asyncio.AbstractEventLoop | None:
@@ -205,7 +219,6 @@ def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
-def _adopt(variables: Context) -> None:
-    for variable, value in variables.items():
-        if variable.get(_MISSING) is not value:
-            variable.set(value)
+def adopt(variables: Context) -> list[Token[Any]]:
+    """Give the caller's context variables these values. Return the tokens that undo it."""
+    return [each.set(value) for each, value in variables.items() if each.get(_MISSING) is not value]

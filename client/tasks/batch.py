@@ -19,10 +19,11 @@ from collections.abc import (
     Sequence,
     ValuesView,
 )
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, reduce
 from itertools import islice
+from types import MappingProxyType
 from typing import Any, Protocol, TypeVar, Union, overload
 
 import msgspec
@@ -38,10 +39,12 @@ from timeball.client.handlers.batches import (
 )
 from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.error_groups import unwrap_snooze
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.outcomes import ResultNotStored, encode_result
 from timeball.client.handlers.run_hooks import TaskRun, closing_hooks, logging_errors
 from timeball.client.handlers.service_errors import mark_retry_after
+from timeball.client.hooks.around import enter_async, enter_blocking
 from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import MAX_BATCH, MAX_DELAY_MS, Batch
 from timeball.client.messages.tasks import batch_key
@@ -184,13 +187,27 @@ class BatchTask(Task[[T], R]):
             function = partial(limited, function, call)
         try:
             with _as_batch(jobs, call):
-                return _one_each(function() if blocking else await function(), len(jobs))
+                async with AsyncExitStack() as stack:
+                    await self._enter_hooks(stack, call, items[0], blocking)
+                    return _one_each(function() if blocking else await function(), len(jobs))
         except Snooze as snooze:
             call.notes[DIAGNOSIS_NOTE] = diagnose(call, snooze)
             return [snooze] * len(jobs)
         finally:
             for job in jobs if call.retry_on is not None else ():
                 job.retry_on = call.retry_on
+
+    async def _enter_hooks(
+        self, stack: AsyncExitStack, call: ExecutionContext, first: object, blocking: bool
+    ) -> None:
+        """Enter the `around_run` hooks once for a call. They see its first item."""
+        if around := self._hooks.of_run.get("around_run"):
+            run = TaskRun(self, call)
+            run.arguments = MappingProxyType({self._argument: first})
+            if blocking:
+                enter_blocking(stack, around, run)
+            else:
+                await enter_async(stack, around, run)
 
     def _outcome(self, result: object) -> msgspec.Raw | BaseException:
         if isinstance(result, BaseException):
@@ -343,7 +360,9 @@ def _as_batch(jobs: list[ExecutionContext], call: ExecutionContext | None = None
         context.notes[BATCH_NOTE] = jobs
     try:
         yield
-    except Exception as error:
+    except (Exception, BaseExceptionGroup) as error:
+        if (snooze := unwrap_snooze(error)) is not error:
+            raise snooze from None
         mark_retry_after(error)
         raise
     finally:

@@ -26,6 +26,7 @@ from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import Outcomes, begin_call, call_delivery, diagnose, end_call
 from timeball.client.handlers.context import ExecutionContext, RetryLater, WorkerAccess
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
 from timeball.client.handlers.threads import observe_threads
@@ -192,7 +193,7 @@ class InlineWorker:
                 self.errors.append(real)
                 if not is_final(error, context) and self._rules.retry:
                     retrying.add(delivery.job_id)
-                elif is_final(error, context) or not isinstance(real, RetryLater):
+                elif is_final(error, context) or not is_only(real, RetryLater):
                     errors.append(real)
             if not runs_left:
                 raise NotIdle(
@@ -297,10 +298,10 @@ class InlineWorker:
             else:
                 result = await call_async(handler, middleware, context)
         except BaseException as error:
-            is_snooze = isinstance(error, Snooze) and BATCH_NOTE not in context.notes
+            is_snooze = isinstance(unwrap_snooze(error), Snooze) and BATCH_NOTE not in context.notes
             if context.durable is None and not is_snooze:
                 raise
-            result = context.start_durable().end(error)
+            result = context.start_durable().end(unwrap_snooze(error))
             if isinstance(result, Exception) and result is not error:
                 raise result from error  # the run has decided on another error
             if not context.suspending or isinstance(error, KeyboardInterrupt):

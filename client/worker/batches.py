@@ -17,6 +17,7 @@ from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import begin_call, diagnose, end_call
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.error_frames import free_later
 from timeball.client.handlers.outcomes import error_type_of
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import stored_size
@@ -159,6 +160,8 @@ class BatchCalls:
                 self._keeper.beat_by(job, self._keeper.now_ms())  # which moves its deadline
 
     def _report(self, job: Lease, outcome: Outcome) -> None:
+        if isinstance(outcome, BaseException):
+            free_later(job.context, outcome)
         if isinstance(outcome, Snooze):
             if outcome.__traceback__ is None:  # a run ignores a snooze that was never raised
                 with suppress(Snooze):

@@ -26,6 +26,7 @@ from timeball.client.handlers.context import (
     post,
 )
 from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.handlers.flask_context import own_flask_context
 from timeball.client.handlers.outcomes import is_final, original_error
 from timeball.client.handlers.run_hooks import (
     OBSERVERS,
@@ -76,18 +77,18 @@ class FailureNotifier:
         self._loop = asyncio.get_running_loop()
         self._variables = copy_context()
         self._threads = asyncio.Semaphore(_MAX_THREADS)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], Lease] = {}
 
     def notify(self, lease: Lease, error: BaseException) -> None:
         """Record a failure, and start its hooks."""
         if work := self._record(lease, error, in_worker_loop=True):
-            self._start(self._call(work))
+            self._start(lease, self._call(work))
 
     def notify_interrupted(self, lease: Lease) -> None:
         """Start the hooks that an interrupted attempt has missed, as in a killed process."""
         error = lease.context.error or ExecutionCancelled("the handler's process was ended")
         if lease.started and (work := self._hook_calls(lease, None, error, in_worker_loop=True)):
-            self._start(self._call(work))
+            self._start(lease, self._call(work))
 
     def notify_refusal(self, lease: Lease, error: BaseException) -> None:
         """Like `notify`, for an attempt that the cluster has failed, and may retry."""
@@ -99,13 +100,17 @@ class FailureNotifier:
                 await self._call(work)
 
         if OBSERVERS or self._hooks_of(lease) is not None:
-            self._start(run())
+            self._start(lease, run())
 
     def notify_while_blocked(self, lease: Lease, error: BaseException) -> None:
         """Like `notify`, from another thread while the loop is blocked. It waits for the hooks."""
         if work := self._record(lease, error, in_worker_loop=False):
             self._start_thread(work).join(_BLOCKED_WAIT_S)
         _flush()
+
+    def is_calling_hooks(self, lease: Lease) -> bool:
+        """Return whether hooks of this attempt are still running, or waiting for a thread."""
+        return lease in self._tasks.values()
 
     def warn_if_recovered(self, lease: Lease) -> None:
         """Warn if middleware has made a success of an attempt whose `on_failure` hooks have run."""
@@ -188,9 +193,9 @@ class FailureNotifier:
             return False
         return view.state == "dead" and view.attempts[-1].token == delivery.token
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks.add(task := self._loop.create_task(work, context=self._variables.copy()))
-        task.add_done_callback(self._tasks.discard)
+    def _start(self, lease: Lease, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks[task := self._loop.create_task(work, context=self._variables.copy())] = lease
+        task.add_done_callback(self._tasks.pop)
 
     async def _call(self, work: Callable[[], None]) -> None:
         async with self._threads:
@@ -220,7 +225,7 @@ def _call_hooks(hooks: Hooks, kinds: list[HookKind], run: TaskRun, in_worker_loo
     CURRENT.set(run.context)
     for kind in kinds:
         for hook in hooks.of_run[kind]:
-            with logging_errors(kind, hook, run):
+            with logging_errors(kind, hook, run), own_flask_context():
                 call_blocking(hook, run, in_worker_loop)
     # Another thread may be in the middle of importing it.
     connections = getattr(sys.modules.get("django.db"), "connections", None)

@@ -371,6 +371,7 @@ class Reporter:
         log.warning("%s lost its lease: %s", self._describe(lease), lease.context.error)
         self._counts["lost"] += 1
         self.notifier.notify_interrupted(lease)
+        self.free_values([lease])
 
     def _acknowledged(self) -> None:
         waiters, self._waiters = self._waiters, {}
@@ -480,14 +481,14 @@ class Reporter:
             refused = len(stale)
         self._counts += Counter({outcome: len(leases) - refused, "refused": refused})
         if any(map(_stored_bytes, leases)):
-            self._free_values(leases, outcome)
+            self.free_values(leases)
         self._acknowledged()
 
-    def _free_values(self, leases: list[Lease], outcome: str) -> None:
+    def free_values(self, leases: list[Lease]) -> None:
         """A context outlives its run, and the collector of reference cycles counts no bytes."""
         for lease in filter(_stored_bytes, leases):
             self._garbage_bytes += lease.stored_bytes
-            if outcome != "failed":  # else hooks may still need it
+            if not self.notifier.is_calling_hooks(lease):  # they may still need it
                 lease.context.delivery, lease.context.durable = lease.delivery, None
                 lease.context.task_call = None
         if self._garbage_bytes > _MAX_GARBAGE_BYTES:

@@ -17,6 +17,8 @@ from timeball.client.durable.observed.branches import mark_as_root
 from timeball.client.durable.run import run_over
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
+from timeball.client.handlers.error_frames import free_later
+from timeball.client.handlers.error_groups import unwrap_snooze
 from timeball.client.handlers.executors import HandlerSpec, Mailbox, ThreadPool, call_plain
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
@@ -131,6 +133,7 @@ class HandlerRunner:
                 await call.context.follow_ups.finish()
             ended = None if ended is None else encode_result(ended)
         except BaseException as error:  # noqa: BLE001 (as in `_run_in_task`)
+            free_later(call.context, error)
             ended = error
         if not (self._closed or self._loop.is_closed()):
             self._calls.end(call, ended)
@@ -167,11 +170,12 @@ class HandlerRunner:
         try:
             settle = partial(ended.set_result, self._call_blocking(chosen, context))
         except BaseException as error:  # noqa: BLE001 (the task that waits gets it)
-            ordinary = isinstance(error, Exception | Suspended) and not isinstance(
-                error, StopIteration
-            )
+            ordinary = isinstance(
+                error, Exception | Suspended | BaseExceptionGroup
+            ) and not isinstance(error, StopIteration)
             settle = partial(ended.set_exception, error if ordinary else HandlerExited(error))
         self._mailbox.put(self._resume_task, ended, settle)
+        del ended, settle  # an error refers to this frame, which may outlast `free_frames`
 
     def _resume_task(self, ended: asyncio.Future[object], settle: Callable[[], None]) -> None:
         self._threads.finished()
@@ -187,7 +191,7 @@ class HandlerRunner:
 
     def _run_in_thread(self, lease: Lease) -> None:
         """Run a lease, then buffered ones in the same slot until one needs the event loop."""
-        slots = self.slots
+        slots, has_raised = self.slots, False
         while True:
             chosen = lease.handler
             assert chosen is not None
@@ -197,15 +201,18 @@ class HandlerRunner:
                 result = self._variables.copy().run(self._call_blocking, chosen, lease.context)
                 outcome = None if result is None else encode_result(result)
             except BaseException as error:  # noqa: BLE001 (it is the attempt's outcome)
-                outcome = _caught(error, lease.context)
+                outcome, has_raised = _caught(error, lease.context), True
             if lease.context.durable is not None:
                 outcome = lease.context.durable.end(outcome)
-            successor = slots.take_successor(slots.end(lease), lease)
+            now_s = slots.end(lease)
+            # An error keeps the job's values until the loop has reported it.
+            successor = None if has_raised else slots.take_successor(now_s, lease)
             if successor is None or needs_committed_start(successor) or successor.runs_in_loop():
                 break
             self._mailbox.put(slots.leave, lease, outcome)
             lease = successor
         self._mailbox.put(self._return_slot, lease, outcome, successor)
+        del outcome  # as in `_call_for_task`
 
     def _return_slot(self, lease: Lease, outcome: Outcome, successor: Lease | None) -> None:
         self._threads.finished()
@@ -224,6 +231,8 @@ def _stop_replay(lease: Lease) -> None:
 
 
 def _caught(error: BaseException, context: ExecutionContext) -> BaseException:
+    free_later(context, error)
+    error = unwrap_snooze(error)
     if isinstance(error, Snooze):  # it may have been created outside the handler
         context.start_durable()
     return error

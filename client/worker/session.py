@@ -18,6 +18,7 @@ from timeball.client.durable.run import DurableRun
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.handlers.flask_context import has_flask_context, with_own_flask_context
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
@@ -131,7 +132,8 @@ class Session:
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
         for queue, served in queues.items():
-            route = observed(_wrapped(served.route, client.surroundings.wrap_handler))
+            route = _wrapped(served.route, with_own_flask_context if has_flask_context() else None)
+            route = observed(_wrapped(route, client.surroundings.wrap_handler))
             outside = client.surroundings.elsewhere
             runner = HandlerRunner(
                 queue, route, served.concurrency, options.middleware, outside, running, transfers

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from timeball.client.handlers.context import NonRetryable, RetryLater, post
+from timeball.client.handlers.error_groups import is_only, leaves
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _KILLED = frozenset(code for number in _SIGNALS for code in (-number, 128 + number))
@@ -64,11 +65,11 @@ def is_caused_by_signal(error: BaseException) -> bool:
 
     A terminal signals the whole process group, and a service manager may do so too.
     """
-    if not _received_s or isinstance(error, NonRetryable | RetryLater):
+    if not _received_s or is_only(error, NonRetryable, RetryLater):
         return False
     if time.monotonic() < _received_s.get(signal.SIGINT, -_CTRL_C_S) + _CTRL_C_S:
         return True
-    causes = (error, error.__cause__, error.__context__)
+    causes = (x for leaf in leaves(error) for x in (leaf, leaf.__cause__, leaf.__context__))
     codes = (getattr(cause, "returncode", None) for cause in causes)
     return any(isinstance(code, int) and code in _KILLED for code in codes)
 

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from typing import Final
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
+from timeball.client.handlers.error_frames import ERRORS_NOTE, free_frames
+from timeball.client.handlers.error_groups import is_cancellation
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.heartbeats import LeaseKeeper
@@ -260,12 +262,15 @@ class Slots:
 
     def report(self, lease: Lease, outcome: Outcome) -> None:
         """Report the outcome of a lease, or of each one that a call still stands for."""
+        context = lease.context
+        if context.durable is not None or ERRORS_NOTE in context.notes:
+            self._loop.call_soon(free_frames, context)  # when the runner's frame has ended too
         if isinstance(lease, BatchCall):
             lease.finished, lease.task = True, None
             for job in lease.leases():
                 self.report(job, outcome)
             return
-        env, context = self._env, lease.context
+        env = self._env
         if env.on_outcome is not None:
             env.on_outcome(lease, outcome)
         lease.finished, lease.task, lease.call = True, None, None
@@ -284,9 +289,7 @@ class Slots:
 
 def is_released(error: BaseException, context: ExecutionContext) -> bool:
     """Whether a handler that raised this was only interrupted, so its attempt does not count."""
-    return is_caused_by_signal(error) or (
-        context.is_interrupted and isinstance(error, (ExecutionCancelled, asyncio.CancelledError))
-    )
+    return is_caused_by_signal(error) or (context.is_interrupted and is_cancellation(error))
 
 
 def needs_committed_start(lease: Lease) -> bool:

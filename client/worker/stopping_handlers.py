@@ -204,6 +204,8 @@ class StoppingHandlers:
 
     def _give_up(self, lease: Lease) -> None:
         self._keeper.drop(lease)
+        if not _is_running(lease):
+            self._reporter.free_values([lease])
         if lease.reserved and self._keeper.holds_timeouts is False:
             self._reporter.start(lease)  # else the cluster would wait for the whole lease
 

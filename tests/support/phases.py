@@ -11,6 +11,7 @@ PHASES = {
         "integration/bench/test_chaos.py",
         "integration/bench/test_demo.py",
         "integration/bench/test_hangups.py",
+        "integration/client/test_worker_memory.py",
         "integration/cluster/test_large_values_memory.py",
         "integration/cluster/test_operation.py::test_overload_rejects",
         "project/test_distribution.py",

@@ -120,6 +120,10 @@ class CallRunner:
             self.time_limits.made,
         )
 
+    def free_values(self) -> None:
+        """See `DurableRun.free_values`."""
+        self._names, self.raised = UsedNames(), Raised(self._context)
+
     def admit(self, call: DurableCall, blocking: bool) -> None:
         """Number a call's name, and compare the call with those of earlier runs."""
         inputs = () if UNCHECKED.get() else call.find_inputs()

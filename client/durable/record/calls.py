@@ -423,7 +423,7 @@ def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[An
         except StopIteration as error:  # a future cannot carry it, and would never end
             raise RuntimeError("the function raised StopIteration") from error
 
-    def run() -> Any:
+    def run(outcome: Future[Any]) -> Any:  # a closure would make a lasting cycle with an error
         if not outcome.set_running_or_notify_cancel():
             return None
         try:
@@ -438,8 +438,8 @@ def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[An
     ):  # the task's own thread, whose connections are closed when it ends
         from asgiref.sync import sync_to_async
 
-        return sync_to_async(run)()
-    in_context = functools.partial(copy_context().run, run)
+        return sync_to_async(run)(outcome)
+    in_context = functools.partial(copy_context().run, run, outcome)
     return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)
 
 

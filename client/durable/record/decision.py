@@ -18,6 +18,7 @@ from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
+from timeball.client.handlers.error_frames import free_later
 from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
 from timeball.client.messages.internal_records import ENQUEUED
 
@@ -76,6 +77,7 @@ class Decision:
 
     def expect(self, snooze: Snooze) -> None:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
+        free_later(self._context, snooze, Snooze)
         self._snoozes.append(snooze)
 
     def suspend(self, suspension: Suspension, instead_of: Suspension | None = None) -> None:
@@ -93,6 +95,11 @@ class Decision:
         """Record that the handler has ended."""
         self.has_ended = True
         self.on_change()
+
+    def free_values(self) -> None:
+        """See `DurableRun.free_values`."""
+        self._suspension, self._snoozes = self.suspension, []
+        self._caught.clear()
 
     def record(self, error: Exception) -> None:
         """Decide to fail, unless something else is decided."""

@@ -50,6 +50,7 @@ from timeball.client.durable.record.error_copies import (
     rebuilt,
 )
 from timeball.client.handlers.context import ExecutionContext, masker_of
+from timeball.client.handlers.error_frames import free_later
 from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
 from timeball.client.handlers.threads import PoolWork
@@ -91,6 +92,7 @@ class Raised:
 
     def add(self, name: str, error: Exception, branch: object) -> None:
         """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""
+        free_later(self._context, error, name)
         self._open[name] = _Failure(error, branch, next(TICKS), IN_POOL.work)
 
     def note_call(self, branch: object) -> None:

@@ -109,6 +109,11 @@ class Sequencer:
         """The time up to which the outcomes that precede the record are released."""
         self._waits_for_record = True
 
+    def free_values(self) -> None:
+        """See `DurableRun.free_values`."""
+        if not (self.waiting or self._step or self._alarm):
+            self._task = None
+
     @property
     def is_moving(self) -> bool:
         """Whether it is about to look for the next outcome to release."""

@@ -153,6 +153,11 @@ class Waits:
             self._drained = asyncio.get_running_loop().create_future()
             await self._drained
 
+    def free_values(self) -> None:
+        """See `DurableRun.free_values`."""
+        self._branches = {task for task in list(self._branches) if not task.done()}
+        self.sequencer.free_values()
+
     def wake_parked(self) -> None:
         """Let the parked calls check whether they must go on waiting; from any thread."""
         for future in list(self._parked):

@@ -139,6 +139,7 @@ class LimitedCoroutine:
                 error.__traceback__
             ) from None
         finally:
+            del resume  # it may have an error that refers to this frame
             self._timer.cancel()
             if self._cancelled:
                 task.uncancel()

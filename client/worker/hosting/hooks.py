@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, TypeVar
 
+from timeball.client.hooks.around import as_context_manager
+from timeball.client.hooks.registry import is_generator
 from timeball.client.runtime.django_project import allowing_queries
 
 Hook = Callable[[], object]
@@ -20,6 +23,9 @@ def on_startup(function: H) -> H:
     """Mark a function of a tasks module to run in each worker process before it claims jobs.
 
     If it raises, the worker does not start. Hooks run in the order of their definition.
+
+    A generator, such as an application's lifespan, runs up to its `yield`. It continues after the
+    last job and the `on_shutdown` hooks.
     """
     return _mark(function, "startup")
 
@@ -38,20 +44,28 @@ def kinds_of(value: Any) -> tuple[HookKind, ...]:
     return kinds
 
 
-async def call_hook(hook: Hook) -> None:
-    """Call a hook in the worker's event loop, and await it if it is async."""
+async def call_hook(hook: Hook) -> Hook | None:
+    """Call a hook in the worker's event loop. For a generator, return the rest of it as a hook."""
+    rest = None
     with allowing_queries():
         result = hook()
+        if is_generator(hook):
+            block = as_context_manager(result)
+            is_async = hasattr(block, "__aenter__")
+            result = block.__aenter__() if is_async else block.__enter__()
+            rest = partial(block.__aexit__ if is_async else block.__exit__, None, None, None)
+            vars(rest)["__name__"] = getattr(hook, "__name__", hook)
     if inspect.isawaitable(result):
         await result
+    return rest
 
 
 def _mark(function: H, kind: HookKind) -> H:
     name = getattr(function, "__name__", repr(function))
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if kind == "shutdown" and is_generator(function):
         raise TypeError(
             f"the hook {name!r} is a generator, so its body would never run: "
-            "split it into an @on_startup and an @on_shutdown function"
+            "only @on_startup takes one"
         )
     try:
         inspect.signature(function).bind()

@@ -163,9 +163,10 @@ class WorkerProcess:
         if self._link is not None:
             self._link.on_hurry = lambda: post(loop, self._stop, 0)
             self._link.on_relay = lambda: post(loop, worker.take_outboxes)
+        closing: list[Hook] = []
         with on_stop_signal(self._on_signal, self._count_signal):
             try:
-                await self._start_up(startup)
+                await self._start_up(startup, closing)
                 if not self._signalled:
                     self._worker, self._session = worker, worker.begin(self._drain_ms)
                     self._watch_for_stuck_handlers(self._session)
@@ -178,7 +179,7 @@ class WorkerProcess:
                 self._deadline.within(max(self._drain_ms / 1_000, EXIT_S))
                 self._abandon()
                 self._send_report()
-                await _shut_down(shutdown)
+                await _shut_down([*closing, *shutdown])
                 await self._finish_supervising()
                 self._deadline.within(self._threads_s)
 
@@ -323,7 +324,7 @@ class WorkerProcess:
             return not self._supervising.done()
         return working and not self._session.stopping
 
-    async def _start_up(self, hooks: Sequence[Hook]) -> None:
+    async def _start_up(self, hooks: Sequence[Hook], closing: list[Hook]) -> None:
         # The hooks run in this task, so that the handlers inherit their context variables.
         self._starting = asyncio.current_task()
         try:
@@ -331,7 +332,9 @@ class WorkerProcess:
                 activity = f"running the start-up hook {_name(hook)}"
                 try:
                     with explaining_delay(activity, "call the task's function directly"):
-                        await call_hook(hook)
+                        rest = await call_hook(hook)
+                    if rest is not None:
+                        closing.append(rest)
                 except (Exception, SystemExit) as error:
                     detail = f"the start-up hook {_name(hook)} failed: {summary(error)}"
                     raise WorkerStartError(detail) from error

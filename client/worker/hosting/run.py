@@ -99,6 +99,7 @@ def run_worker(
         until_empty: Also return once no job of the queues runs, and none that is due can start
             here. It waits for rate limits, but not for pauses or for jobs that are due later.
         on_startup: Plain or async functions that each process calls before it claims jobs.
+            A generator continues from its `yield` when the process stops.
         on_shutdown: Functions that each process calls after its last job, in reverse order.
         middleware: As for `Worker`. An item may also be a reference such as "myapp.tasks:timed".
         name: The worker's name. With several processes, each appends its number.

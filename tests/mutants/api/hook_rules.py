@@ -6,6 +6,46 @@ RUN_HOOKS = "client/handlers/run_hooks.py"
 
 RULES = (
     Mutant(
+        "around-hook-suppresses-the-error",
+        "A job whose task has raised fails, whatever its `around_run` hook catches.",
+        "client/hooks/around.py::_Block.__exit__",
+        "self._manager.__exit__",
+        "return self._manager.__exit__",
+        ["test_a_hook_cannot_suppress_the_tasks_error"],
+    ),
+    Mutant(
+        "jobs-share-a-flask-context",
+        "Each job has its own `flask.g`.",
+        "client/handlers/flask_context.py::own_flask_context",
+        "not has_flask_context()",
+        "True",
+        ["test_jobs_do_not_share_a_flask_context_that_was_pushed_on_import"],
+    ),
+    Mutant(
+        "jobs-of-a-process-share-variables",
+        "A job does not see the context variables of its process's previous job.",
+        "client/handlers/process_main.py::_Child.work",
+        "copy_context().run(call_plain, ",
+        "call_plain(",
+        ["test_jobs_in_one_process_share_no_flask_context_and_no_variable"],
+    ),
+    Mutant(
+        "error-keeps-the-jobs-values",
+        "The local variables of a failed job are freed at once.",
+        "client/handlers/error_frames.py::free_frames",
+        "_clear_frames(error)",
+        "pass",
+        ["test_the_values_of_a_batch_call_are_freed"],
+    ),
+    Mutant(
+        "group-hides-non-retryable",
+        "One `NonRetryable` in a group ends the job.",
+        "client/handlers/outcomes.py::_asks_for_no_retry",
+        "any(",
+        "all(",
+        ["test_a_group_with_a_final_error_is_not_retried"],
+    ),
+    Mutant(
         "internal-header-is-inherited",
         "A job does not inherit the headers that describe only its parent's call.",
         "client/hooks/enqueue.py::_Batch.__init__",

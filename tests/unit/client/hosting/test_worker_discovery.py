@@ -47,7 +47,7 @@ def worker(*arguments):
         (SEND + SEND, "are named 'send': shop/tasks.py:2 and shop/tasks.py:4"),
         ("x = 1\n", "tasks.py) has no tasks"),
         ("@on_startup\ndef up(app): ...\n", "shop/tasks.py:2: TypeError: the hook 'up' must take"),
-        ("@on_startup\ndef up(): yield\n", "the hook 'up' is a generator"),
+        ("import timeball\n@timeball.on_shutdown\ndef down(): yield\n", "'down' is a generator"),
         (SEND + "@on_startup\ndef up(): 1 / 0\n", "hook 'up' failed: shop/tasks.py:5: ZeroDiv"),
         (
             "import datetime\n@task(schedule=Every(1, datetime.datetime.now()))\ndef f(): ...\n",

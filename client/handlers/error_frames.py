@@ -1,0 +1,48 @@
+"""Frees the local variables that the errors of a finished attempt keep alive.
+
+An error refers to every frame that it has passed, and one of them usually refers back to it. Only
+the garbage collector would free such a cycle. It counts objects rather than bytes, so the values
+of dozens of jobs would pile up. A traceback with cleared frames can still be printed.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import traceback
+from contextlib import suppress
+
+from timeball.client.handlers.context import ExecutionContext
+
+ERRORS_NOTE = "errors to free"
+
+
+def free_later(context: ExecutionContext, error: BaseException, source: object = None) -> None:
+    """Record an error for `free_frames`. Only the latest of a `source` is kept."""
+    context.notes.setdefault(ERRORS_NOTE, {})[source] = error
+
+
+def free_frames(context: ExecutionContext) -> None:
+    """Clear the frames of an attempt's errors, once the log and error trackers have seen them."""
+    pending = [context.error, *context.notes.pop(ERRORS_NOTE, {}).values()]
+    seen: dict[int, BaseException] = {}
+    while pending:
+        if isinstance(error := pending.pop(), BaseException) and id(error) not in seen:
+            seen[id(error)] = error
+            pending += [error.__cause__, error.__context__]
+            pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+            _clear_frames(error)
+    if context.durable is not None:
+        context.durable.free_values()
+    if context.error is not None:  # the context keeps it, and a cleared frame keeps its closure
+        context.error.__traceback__ = context.error.__context__ = None
+
+
+def _clear_frames(error: BaseException) -> None:
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if sys.version_info >= (3, 13):
+            with suppress(RuntimeError):  # it has not ended
+                frame.clear()
+        elif gc.is_tracked(frame):  # only once it has ended: `clear` would close a coroutine
+            frame.clear()
+            frame.f_locals  # noqa: B018 (updates the copy that an error tracker has caused)

@@ -1,0 +1,131 @@
+"""Runs a task's function inside its `around_run` hooks, as nested `with` blocks would.
+
+A hook runs in the function's own thread or asyncio task, because a session or a lock must be closed
+where it was opened. Only an async hook of a plain task cannot; see `_InEventLoop`. Unlike a `with`
+block, a hook cannot suppress an error: the job would succeed without a result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextvars import Context, copy_context
+from functools import cache, partial
+from typing import Any
+
+from timeball.client.hooks.registry import Hook, adopt, call_blocking, name_of
+from timeball.client.runtime.running import EXECUTION
+from timeball.client.transport.scopes import current_loop
+
+
+def as_context_manager(made: Any) -> Any:
+    """Convert what a generator hook returns. One with `@contextmanager` needs no conversion."""
+    if inspect.isasyncgen(made):
+        return asynccontextmanager(lambda: made)()
+    return contextmanager(lambda: made)() if inspect.isgenerator(made) else made
+
+
+def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run: object) -> None:
+    """Run the hooks of a plain task up to their `yield`. `stack` runs the rest."""
+    for hook in hooks:
+        block = _Block(hook, run)
+        stack.enter_context(_InEventLoop(block) if block.is_async else block)
+
+
+async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: object) -> None:
+    """Like `enter_blocking`, for an async task."""
+    for hook in hooks:
+        if (block := _Block(hook, run)).is_async:
+            await stack.enter_async_context(block)
+        else:
+            stack.enter_context(block)
+
+
+class _Block:
+    """One call of a hook. It suppresses no error."""
+
+    def __init__(self, hook: Hook, run: object) -> None:
+        self._hook = hook
+        self._manager = as_context_manager(hook(run))
+        self.is_async = hasattr(self._manager, "__aenter__")
+
+    def __enter__(self) -> None:
+        try:
+            self._manager.__enter__()
+        except RuntimeError as error:
+            self._explain(error)
+            raise
+
+    def __exit__(self, *error: object) -> None:
+        self._manager.__exit__(*error)
+
+    async def __aenter__(self) -> None:
+        try:
+            await self._manager.__aenter__()
+        except RuntimeError as error:
+            self._explain(error)
+            raise
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._manager.__aexit__(*error)
+
+    def _explain(self, error: RuntimeError) -> None:
+        """The traceback of a generator that has returned does not show it."""
+        if isinstance(error.__context__, StopIteration | StopAsyncIteration):
+            error.add_note(f"The around_run hook {name_of(self._hook)} must yield once, or raise.")
+
+
+@cache
+def _process_loop() -> asyncio.AbstractEventLoop:
+    """One loop for all jobs of a task's process, so that its hooks can pool connections."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="timeball-hook-loop", daemon=True).start()
+    return loop
+
+
+class _InEventLoop:
+    """Holds an async hook open while this thread runs a plain task, which sees its variables.
+
+    Both halves run in one asyncio task, as cancel scopes and the tokens of variables require.
+    """
+
+    def __init__(self, block: _Block) -> None:
+        self._block = block
+        self._opened: Future[Context] = Future()
+        self._task_ended: Future[tuple[object, ...]] = Future()
+        self._task_ended.set_running_or_notify_cancel()  # a cancelled wait must not cancel it
+        self._closed: Future[None] = Future()
+
+    def __enter__(self) -> None:
+        wait = partial(copy_context().run, self._wait, current_loop() is None)
+        threading.Thread(target=wait, name="timeball-around-run", daemon=True).start()
+        self._tokens = adopt(self._opened.result())
+
+    def __exit__(self, *error: object) -> None:
+        for token in self._tokens:
+            token.var.reset(token)
+        self._task_ended.set_result(error)
+        self._closed.result()
+
+    def _wait(self, in_worker_loop: bool) -> None:
+        try:
+            if EXECUTION.get().worker_access.target is None:  # no worker runs in this process
+                asyncio.run_coroutine_threadsafe(self._hold(self._block), _process_loop()).result()
+            else:
+                call_blocking(self._hold, self._block, in_worker_loop)
+        except BaseException as error:  # noqa: BLE001 (the task's thread raises it)
+            (self._closed if self._opened.done() else self._opened).set_exception(error)
+        else:
+            self._closed.set_result(None)
+
+    async def _hold(self, block: _Block) -> None:
+        async with AsyncExitStack() as if_cancelled:
+            await if_cancelled.enter_async_context(block)
+            self._opened.set_result(copy_context())
+            error = await asyncio.wrap_future(self._task_ended)
+            if_cancelled.pop_all()
+        await block.__aexit__(*error)
