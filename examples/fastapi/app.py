@@ -2,13 +2,15 @@
 
 from typing import Annotated, Any
 
+from database import Sale, lifespan, sessions
 from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
+from sqlalchemy import func, select
 from tasks import Order, prepare
 
 from timeball import NotFound, TaskFailed
 
-app = FastAPI()
+app = FastAPI(lifespan=lifespan)
 
 User = Annotated[str, Header()]
 """Stands in for your authentication: the header `User` is simply believed."""
@@ -31,6 +33,13 @@ OwnedId = Annotated[str, Depends(owned_id)]
 def job_not_found(_request: Request, _error: NotFound) -> JSONResponse:
     """Respond for a job that has left the cluster's history, or belongs to another task."""
     return JSONResponse({"detail": "no such order"}, 404)
+
+
+@app.get("/sales")
+async def get_sales() -> dict[str, int]:
+    """Show the total that the jobs have recorded."""
+    async with sessions() as session:
+        return {"cents": await session.scalar(select(func.sum(Sale.cents))) or 0}
 
 
 @app.post("/orders", status_code=202)

@@ -1,14 +1,36 @@
 """The tasks of the FastAPI example. Run them with `timeball worker tasks`."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
 
+from database import Sale, sessions
 from pydantic import BaseModel, Field
+from sqlalchemy.ext.asyncio import AsyncSession
 
-from timeball import App, NonRetryable, current_execution
+from timeball import App, NonRetryable, TaskRun, current_execution, on_startup
 
 PRICES = {"tea": 350, "coffee": 420}
 
 jobs = App("cafe", queue="orders")
+job_session: ContextVar[AsyncSession] = ContextVar("job_session")
+
+
+@on_startup
+async def run_lifespan() -> AsyncIterator[None]:
+    """Run each worker process inside the application's lifespan."""
+    from app import app  # here, because that module imports this one
+
+    async with app.router.lifespan_context(app):
+        yield
+
+
+@jobs.around_run
+async def in_transaction(_run: TaskRun) -> AsyncIterator[None]:
+    """Give each job its own session, and commit it if the task returns."""
+    async with sessions.begin() as session:
+        job_session.set(session)
+        yield
 
 
 class Order(BaseModel):
@@ -33,4 +55,6 @@ async def prepare(order: Order) -> Receipt:
     for done in range(1, order.quantity + 1):
         await asyncio.sleep(0.5)
         current_execution().progress({"done": done, "total": order.quantity})
-    return Receipt(order=order, total_cents=PRICES[order.item] * order.quantity)
+    cents = PRICES[order.item] * order.quantity
+    await job_session.get().merge(Sale(id=current_execution().idempotency_key, cents=cents))
+    return Receipt(order=order, total_cents=cents)

@@ -1,5 +1,7 @@
 """The application's tests. Each has a cluster inside this process, so they need nothing running."""
 
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +13,13 @@ from timeball.testing import RecordingCluster, SyncVirtualCluster
 
 ann = TestClient(app, headers={"User": "ann"})
 bob = TestClient(app, headers={"User": "bob"})
+
+
+@pytest.fixture(autouse=True)
+def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("CAFE_DATABASE", f"sqlite+aiosqlite:///{tmp_path}/cafe.db")
+    with TestClient(app):  # runs the lifespan
+        yield
 
 
 @jobs.task
@@ -27,11 +36,11 @@ def show(url: str) -> Any:
     return ann.get(url).json()
 
 
-@pytest.mark.timeball(jobs)
-def test_finished_order_shows_its_receipt(timeball_sync_cluster: SyncVirtualCluster) -> None:
+@pytest.mark.usefixtures("timeball_immediate")
+def test_finished_order_shows_its_receipt() -> None:
     url = order()
-    timeball_sync_cluster.run_until_idle()
 
+    assert ann.get("/sales").json() == {"cents": 700}
     assert show(url)["receipt"]["total_cents"] == 700
     assert ann.delete(url).status_code == 409
 

@@ -2,12 +2,18 @@
 
 from datetime import timedelta
 
-from flask import Flask, abort, request
+from database import Text, app, db
+from flask import abort, request
+from sqlalchemy import func, select
 from tasks import count_words
 
 from timeball import NotFound
 
-app = Flask(__name__)
+
+@app.get("/total")
+def get_total() -> dict[str, int]:
+    """Show how many words the jobs have counted."""
+    return {"words": db.session.scalar(select(func.sum(Text.words))) or 0}
 
 
 @app.post("/counts")

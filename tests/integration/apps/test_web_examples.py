@@ -64,7 +64,8 @@ def test_fastapi_example_passes_its_own_tests():
     assert "5 passed" in done.stdout
 
 
-def test_fastapi_example_returns_a_result_and_cancels_a_running_job(start):
+def test_fastapi_example_returns_a_result_and_cancels_a_running_job(start, tmp_path, monkeypatch):
+    monkeypatch.setenv("CAFE_DATABASE", f"sqlite+aiosqlite:///{tmp_path}/cafe.db?timeout=60")
     [port], directory = free_ports(1), EXAMPLES / "fastapi"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", cwd=directory))
@@ -78,10 +79,14 @@ def test_fastapi_example_returns_a_result_and_cancels_a_running_job(start):
 
     _, shown = poll(port, small, lambda _, shown: shown["state"] == "succeeded")
     assert shown["receipt"] == {"order": orders[0], "total_cents": 350}
+    assert fetch(port, "/sales") == (200, {"cents": 350})
     assert fetch(port, "/orders/nonsense")[0] == 404
 
 
-def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, tmp_path):
+def test_flask_example_works_under_gunicorn_with_preload(
+    start, shared_cluster, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("TEXTS_DATABASE", f"sqlite:///{tmp_path}/texts.db?timeout=60")
     [port], directory = free_ports(1), EXAMPLES / "flask"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     options = ("--preload", "--workers=4", "--threads=2", f"--bind=127.0.0.1:{port}")
@@ -95,6 +100,7 @@ def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, 
     with ThreadPoolExecutor(8) as threads:
         counts = list(threads.map(count, range(100)))
     assert counts == [(200, {"a": 2, str(number): 1}) for number in range(100)]
+    assert fetch(port, "/total") == (200, {"words": 300})
 
     with SyncClient(shared_cluster.urls) as client:
         other = client.create(queue="texts", payload={"task": "payroll", "args": {}})
