@@ -12,6 +12,7 @@ from timeball.cluster.state.model import dead_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
+PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.md")]
 
 
 def test_protocol_reference_lists_exactly_the_served_routes() -> None:
@@ -57,7 +58,7 @@ def test_the_metrics_reference_lists_every_alert() -> None:
 def test_every_relative_link_in_the_docs_points_to_an_existing_file() -> None:
     assert [
         f"{page.relative_to(ROOT)}: {target}"
-        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
+        for page in PAGES
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text("utf-8"))
         if not (page.parent / target).exists()
     ] == []
@@ -73,11 +74,28 @@ def anchors(page: Path) -> set[str]:
 def test_every_section_link_in_the_docs_points_to_an_existing_heading() -> None:
     broken = [
         f"{page.relative_to(ROOT)}: {target}#{anchor}"
-        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
+        for page in PAGES
         for target, anchor in re.findall(r"\]\(([^)#:]*)#([^)]+)\)", page.read_text("utf-8"))
         if anchor not in anchors(page.parent / target if target else page)
     ]
     assert broken == []
+
+
+def test_every_page_that_code_or_a_message_names_exists() -> None:
+    directories = ("bench", "client", "cluster", "configs", "examples", "wheel")
+    files = [path for name in directories for path in (ROOT / name).rglob("*")]
+    named = {
+        link
+        for path in (ROOT / "Makefile", ROOT / "setup.py", *files)
+        if path.is_file() and path.suffix not in (".pyc", ".so")
+        for link in re.findall(r"(docs/[\w/-]+\.md)#?([\w-]*)", path.read_text("utf-8", "replace"))
+    }
+    assert len(named) > 10
+    assert [
+        (page, anchor)
+        for page, anchor in named
+        if not (ROOT / page).exists() or anchor not in {"", *anchors(ROOT / page)}
+    ] == []
 
 
 def test_the_list_of_decisions_is_complete() -> None:

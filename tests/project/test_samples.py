@@ -1,0 +1,43 @@
+"""The manual's samples can be saved and run; tests/support/samples.py says how to write one."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from support import samples
+from support.building import ROOT
+
+PAGES = {
+    page.relative_to(ROOT).as_posix(): page
+    for pattern in ("README.md", "docs/*.md", "docs/guides/*.md", "docs/reference/**/*.md")
+    for page in sorted(ROOT.glob(pattern))
+    if samples.LABEL.search(page.read_text("utf-8")) or page.name == "tutorial.md"
+}
+WITH_SERVICES = {
+    "docs/tutorial.md": "tests/integration/apps/test_tutorial.py",
+}
+"""Pages whose samples need a service or real processes, and the test file that runs them."""
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_samples_have_their_imports(page, tmp_path):
+    for number, (action, name, text) in enumerate(samples.steps(PAGES[page])):
+        if action == "save":
+            samples.save({name: text}, tmp_path / str(number))
+    command = [sys.executable, "-m", "ruff", "check", "--isolated", "--select=F821"]
+    subprocess.run([*command, "--target-version=py311", "."], cwd=tmp_path, check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", [page for page in PAGES if page not in WITH_SERVICES])
+def test_samples_run_and_print_what_the_page_shows(page, tmp_path):
+    command = [sys.executable, "-P", "-Werror::UserWarning", samples.__file__, PAGES[page]]
+    no_cluster = {"TIMEBALL_URLS": "http://127.0.0.1:1"}
+    subprocess.run(command, cwd=tmp_path, env=os.environ | no_cluster, check=True)
+
+
+def test_pages_that_need_services_have_a_test():
+    for page, test in WITH_SERVICES.items():
+        assert PAGES[page].name in (ROOT / test).read_text("utf-8")
