@@ -148,6 +148,7 @@ class DurableRun:
         """Return whether the run takes a patch with `blocking`, and else a coroutine."""
         name = self.scopes.qualify(checked_name(name))
         self.refuse_in_checkpoint(f"patched {name!r}")
+        self.raise_if_failed()  # the task has skipped stored calls, which would decide the answer
         if not blocking:
             self._check_form("patched", blocking)
         try:
@@ -206,6 +207,7 @@ class DurableRun:
         """Stop an effect of a task that has caught such an error. A running step may finish."""
         error = self._decision.raised_error
         if error is not None and INSIDE.get() is None and _REPORTING.get() is not self._decision:
+            self._decision.cancel_if_looping()
             raise error
 
     async def before_change(self, blocking: bool) -> None:

@@ -134,8 +134,9 @@ class CallRunner:
                 surplus = self.time_limits.name_if_surplus()
                 call.name = surplus or self._names.number(call, branch, self._has_stored_end)
                 self.time_limits.made.add(call.name)
-                self._changes.note_call(call, inputs)
-                self.agent_runs.note_call(call, branch)
+                if self._decision.error is None:  # else the task has left the path of its replay
+                    self._changes.note_call(call, inputs)
+                    self.agent_runs.note_call(call, branch)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
         if self.on_call is not None:

@@ -21,6 +21,7 @@ from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.error_frames import free_later
 from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
 from timeball.client.messages.internal_records import ENQUEUED
+from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
@@ -133,6 +134,13 @@ class Decision:
         self._context.raise_if_cancelled()
         if self.has_ended:
             raise CheckpointError("a durable call was made after its handler had ended")
+
+    def cancel_if_looping(self) -> None:
+        """End a loop that keeps catching the error of a call which cannot wait in `slow_down`."""
+        branch = current_branch(current_loop() is None)
+        self._caught[branch] += 1
+        if self._caught[branch] > _MAX_CAUGHT:
+            raise asyncio.CancelledError("the task keeps catching the error of its attempt")
 
     async def slow_down(self, blocking: bool) -> None:
         """Keep a loop that catches everything from blocking the worker."""

@@ -19,6 +19,14 @@ RULES = (
         ["test_a_fallback_neither_runs_nor_hides_the_mismatch"],
     ),
     Mutant(
+        "caught-mismatch-decides-patch",
+        "A task that has caught a mismatch gets no answer from `patched`.",
+        "client/durable/run.py::DurableRun.patched",
+        "self.raise_if_failed()",
+        "pass",
+        ["test_the_path_of_a_caught_mismatch_decides_no_patch"],
+    ),
+    Mutant(
         "other-error-hides-mismatch",
         "A mismatch is the attempt's error, whatever the task raises instead.",
         "client/durable/run.py::DurableRun.error_to_report",

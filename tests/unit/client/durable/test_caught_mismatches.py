@@ -53,6 +53,7 @@ FALLBACKS = {
     "enqueue": lambda _: mail.aenqueue("no quote"),
     "message": lambda run: run.client.send_message(run.execution_id, "no quote"),
     "stream": write,
+    "patch": lambda run: run.patched("no quote"),
     "other error": give_up,
 }
 
@@ -116,3 +117,56 @@ async def test_a_restart_value_of_another_type_cannot_be_swallowed():
 
     with pytest.raises(TaskFailed, match=r"value of restart .* Make the type accept"):
         await result_of(body)
+
+
+async def test_the_path_of_a_caught_mismatch_decides_no_patch():
+    @task(retry=Retry(max_attempts=2, initial_ms=10, max_ms=10))
+    async def order() -> bool:
+        run = current_execution()
+        is_broken = run.delivery.durable is not None and run.attempt == 1
+        if run.delivery.durable is not None:
+            await mail.aenqueue("deployed")  # stored at the failure, with all answers of `patched`
+        with suppress(Exception):
+            await run.checkpoint("quote", new_quote if is_broken else old_quote)
+            await run.sleep("pause", HOUR)
+        return await run.patched("tax")
+
+    async with started(order, mail) as execution:
+        await execution.cluster.advance(hours=2)
+        view = await execution.view()
+    assert [x.error_type for x in view.attempts if x.error_type] == ["CheckpointMismatch"]
+    assert view.result is True
+
+
+async def test_the_path_of_a_caught_mismatch_leaves_no_warning():
+    @task(retry=Retry(max_attempts=2, initial_ms=10, max_ms=10))
+    async def order() -> None:
+        run, quote = current_execution(), "no quote"
+        is_broken = run.delivery.durable is not None and run.attempt == 1
+        with suppress(Exception), run.unchecked():
+            quote = await run.checkpoint("quote", new_quote if is_broken else old_quote)
+        await run.checkpoint("mail", mail.function, quote)
+        await run.sleep("pause", HOUR)
+
+    async with started(order) as execution:
+        await execution.cluster.advance(hours=2)
+        view = await execution.view()
+    assert [x.error_type for x in view.attempts if x.error_type] == ["CheckpointMismatch"]
+    assert (view.state, list(view.warnings)) == ("succeeded", [])
+
+
+@pytest.mark.parametrize("fallback", ["enqueue", "stream", "patch"])
+async def test_a_loop_that_keeps_catching_a_mismatch_is_ended(fallback):
+    passes = []
+
+    async def new_code(run):
+        with suppress(Exception):
+            await run.checkpoint("quote", new_quote)
+        for number in range(1_000):  # an endless one would block the worker
+            passes.append(number)
+            with suppress(Exception):
+                await FALLBACKS[fallback](run)
+
+    with pytest.raises(TaskFailed, match="Make the code accept"):
+        await result_of(deployed(new_code))
+    assert max(passes) == 100
