@@ -67,6 +67,8 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 WORLDS_AT_ONCE = 400
 LEASE_S = 10
 PAUSE_S = 2
+GIVE_UP_S = 5
+"""How long a replay waits for a recorded call while a branch may be working."""
 ASKED = ("request", "first request")
 RECEIVING = (*ASKED, "receive", "first message")
 CHANGING = ("changing loop", "named loop")
@@ -261,6 +263,10 @@ class InterruptedWorld(World):
         if self._crashed_s is not None:  # the limits of libraries are stored only with a wait
             stopped_s = self._crashed_s if limit.kind == STORED_LIMIT else ends_s
             ends_s = max(ends_s, max(stopped_s, self._crashed_s) + LEASE_S + 1)
+        kinds = {node.kind for node in self.program.walk()}
+        if "event" in kinds and kinds & {*CHANGING} and self._runs > 1:
+            # The loop has lost its calls, and a branch that waits on a queue might yet make them.
+            ends_s += GIVE_UP_S
         if asyncio.get_running_loop().time() > ends_s + 1 + PAUSE_S * bool(self._pausing):
             self.extended.append(limit)
 
