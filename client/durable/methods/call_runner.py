@@ -141,7 +141,8 @@ class CallRunner:
                 self._decision.fail(error)
         if self.on_call is not None:
             self.on_call(call)
-        self._table.streams.note_call(call)
+        if not surplus:  # later items keep the source that they had in the earlier run
+            self._table.streams.note_call(call)
         self.raised.note_call(branch)
         self._reactions.note_call(call.name)
         self.cleanup.note_call(call, blocking, self._has_stored_end)
@@ -206,6 +207,7 @@ class CallRunner:
                 break
             is_new = True
             await self._finish(calls, blocking, then=self._choose_winner)
+        self.time_limits.made.add(_winner_marker(winner))
         if not (is_new or blocking) and (task := asyncio.current_task()) is not None:
             self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
         return winner.given_name, await self.perform(winner, blocking)

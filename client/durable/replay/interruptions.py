@@ -98,7 +98,7 @@ class Interruptions:
     def rewind(self) -> None:
         """Begin a call of the handler."""
         self.made: set[str] = set()
-        """The names of the calls that the handler has made, and the deadlines of its blocks."""
+        """The names of the handler's calls so far, of its deadlines and its records of `first`."""
         self.cancelled: dict[str, str] = {}
         """The names of the cancelled calls, and of the facts that say so."""
         self._expired: dict[str, list[str]] = {}

@@ -47,7 +47,7 @@ from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.messages import ENDED_PREFIX, time_limit_key
-from timeball.client.messages.internal_records import DEADLINE, EXPIRED, SURPLUS
+from timeball.client.messages.internal_records import DEADLINE, EXPIRED, FIRST, SURPLUS
 from timeball.client.transport.scopes import current_loop
 
 _CATCH_UP_S = 60.0
@@ -341,7 +341,8 @@ class TimeLimit:
         names: list[str] = [] if expiry is None else list(expiry.value)
         since = dropwhile(lambda each: each.name != self.call.name, self.owner.delivered)
         for each in takewhile(lambda each: each.name != self.expiry, since):
-            names += calls_behind(each)
+            # The losers of a `first` are dropped, so its record stands for them.
+            names += [each.name] if each.name.startswith(FIRST) else calls_behind(each)
         return names
 
     # --- expiring by an exception ------------------------------------------------------------

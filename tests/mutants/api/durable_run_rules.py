@@ -363,6 +363,14 @@ RULES = (
         ["test_a_limit_holds_if_a_skipped_request_changes_its_first_call"],
     ),
     Mutant(
+        "loser-of-first-takes-no-number",
+        "The losers of a `first` in an expired block take their numbers in a replay too.",
+        "client/durable/replay/time_limits.py::TimeLimit._stored_while_open",
+        "each.name.startswith(FIRST)",
+        "False",
+        ["test_the_losers_of_first_keep_their_numbers_in_an_expired_block"],
+    ),
+    Mutant(
         "surplus-call-takes-a-later-value",
         "A call that the first run did not reach before its limit takes no number.",
         "client/durable/replay/time_limits.py::TimeLimits.name_if_surplus",

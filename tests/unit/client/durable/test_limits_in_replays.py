@@ -151,3 +151,36 @@ async def test_an_idle_timeout_counts_from_the_last_message(library):
         assert round(execution.elapsed.total_seconds()) == 1_200 + 500 + 3_600
         [warning] = (await execution.view()).warnings
     assert "only if it counts from the current time" in warning
+
+
+async def test_the_losers_of_first_keep_their_numbers_in_an_expired_block():
+    async def body(run):
+        async def block():
+            await run.first(run.sleep("nap", MINUTE), run.receive("reply"))
+            await asyncio.sleep(600)
+
+        assert await expires(stored_limit, 120, block)
+        reply = await run.receive("reply")
+        await run.sleep("replay", HOUR)
+        return reply
+
+    async with started(body) as execution:
+        await execution.cluster.advance(minutes=5)
+        await execution.send("reply", "first")
+        await execution.send("reply", "second")
+        assert await execution.result() == "first"
+
+
+async def test_a_replay_that_gets_further_in_an_expired_block_repeats_no_item():
+    async def body(run):
+        async def block():
+            await asyncio.sleep(0 if run.delivery.durable else 600)
+            await run.receive("reply")
+
+        assert await expires(stored_limit, 120, block)
+        run.write("news", "expired")
+        await run.sleep("replay", HOUR)
+
+    async with started(body) as execution:
+        await execution.result()
+        assert [x async for x in execution.job.stream("news", follow=False)] == ["expired"]
