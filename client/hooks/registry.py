@@ -18,7 +18,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context, Token, copy_context
+from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Literal, TypeVar
 
 from timeball.client.messages import clip
@@ -30,6 +30,8 @@ Hook = Callable[[Any], object]
 HookKind = Literal[
     "before_enqueue", "before_run", "around_run", "after_run", "on_retry", "on_failure"
 ]
+RUN_ASYNC_HOOK: ContextVar[Callable[[Any], object]] = ContextVar("timeball_run_async_hook")
+"""Runs the async hooks of a plain task in an inline test cluster, which has no worker's loop."""
 _MISSING = object()
 T = TypeVar("T")
 
@@ -119,7 +121,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     if loop is not None and not loop.is_running():
         loop = None
     if django_project.is_ready() and current_loop() is None:
-        _await_with_asgiref(result, loop)
+        await_with_asgiref(result, loop)
         return
     ended: list[Context] = []
     waiting = _await(result, ended)
@@ -127,7 +129,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
         if loop is not None and loop is not current_loop():
             asyncio.run_coroutine_threadsafe(waiting, loop).result()
         else:
-            run_in_new_loop(waiting)
+            (RUN_ASYNC_HOOK.get(None) or run_in_new_loop)(waiting)
     finally:
         for variables in ended:
             adopt(variables)
@@ -187,7 +189,7 @@ async def _await(result: Awaitable[object], ended: list[Context]) -> None:
         ended.append(copy_context())
 
 
-def _await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLoop | None) -> None:
+def await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLoop | None) -> None:
     """Await in `loop`, or else in one of asgiref's choice. `sync_to_async` calls run here."""
     from asgiref.sync import SyncToAsync, async_to_sync
 

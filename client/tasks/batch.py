@@ -378,7 +378,7 @@ def _one_each(returned: Any, count: int) -> Sequence[object]:
         return [None] * count
     if isinstance(returned, Generator | map | zip | ValuesView):
         returned = list(islice(returned, MAX_BATCH + 1))
-    elif hasattr(returned, "__array__") and getattr(returned, "shape", ()):
+    elif hasattr(returned, "__array__") and getattr(returned, "shape", None):
         with suppress(TypeError, RuntimeError, ImportError):  # as for a tensor on a GPU
             is_numpy = is_array_class(type(returned))  # a data frame would iterate its columns
             returned = list(returned if is_numpy else returned.__array__())

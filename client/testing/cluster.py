@@ -12,7 +12,7 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from timeball.client.api.base import Environment
+from timeball.client.api.base import Environment, wall_ms
 from timeball.client.api.client import Client
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import ExecutionContext
@@ -23,6 +23,7 @@ from timeball.client.middleware import CreateMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
+from timeball.client.testing.frozen_time import FrozenTime
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.replay_check import ReplayChecks
@@ -34,6 +35,8 @@ from timeball.cluster.dev.embedded import (
     URL,
     EmbeddedNode,
     ExecutionState,
+    Request,
+    Response,
     encode_execution_id,
     parse_timestamp,
 )
@@ -66,7 +69,8 @@ class VirtualCluster:
     Args:
         tasks: An `App`, or a list of tasks, apps and Django tasks, for a worker that runs as long
             as the cluster does. They see the rows of a Django test's transaction.
-        start: The initial virtual time.
+        start: The initial virtual time. Default: the start of 2026, or the time that the test sets
+            with freezegun or time-machine.
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds all randomness, so that runs are reproducible.
         patience: How long, in real time, virtual time stays frozen for a handler in a thread or
@@ -81,12 +85,13 @@ class VirtualCluster:
     """
 
     _IN_ORDER = False
+    _STARTS_NOW = False
 
     def __init__(
         self,
         *,
         tasks: Tasks = (),
-        start: Instant = START,
+        start: Instant | None = None,
         queues: Sequence[str] | None = None,
         seed: int = 0,
         patience: timedelta | None = None,
@@ -99,7 +104,11 @@ class VirtualCluster:
         patience_s = 5.0 if given is None else given
         if patience_s < 0:
             raise ValueError(f"patience_s must be at least 0, got {patience_s}")
+        self._frozen = FrozenTime(returns=self._STARTS_NOW) if start is None else None
+        if start is None:
+            start = wall_ms() if self._STARTS_NOW else START
         self._start_ms = instant_ms(start, "start")
+        self._setting_clock: asyncio.Task[None] | None = None
         self._tasks = listed_tasks(tasks)
         self._queues = queues
         self._has_store = temporary_store
@@ -117,6 +126,8 @@ class VirtualCluster:
     async def __aenter__(self) -> Self:
         if self._time is not None:
             raise RuntimeError("this virtual cluster was already started; create a new one")
+        if self._frozen is not None:
+            self._start_ms = self._frozen.follow(self._start_ms)
         self._time = time = VirtualTime(self._start_ms, self._max_freeze_s)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(time.release)
@@ -131,7 +142,7 @@ class VirtualCluster:
                 self._has_store,
             )
             self._dormancy = Dormancy(node, time)
-            self._network = VirtualNetwork(node.application.handle, self._dormancy)
+            self._network = VirtualNetwork(self._handle, self._dormancy)
             await node.start()
             await time.rest()
             assert node.group.serving, "the node starts without any virtual time passing"
@@ -150,6 +161,27 @@ class VirtualCluster:
                 stack.push_async_callback((await self._start_worker()).stop)
             self._stack = stack.pop_all()
         return self
+
+    async def _handle(self, request: Request) -> Response:
+        await self._follow_frozen_time()
+        return await self._parts()[1].application.handle(request)
+
+    async def _follow_frozen_time(self) -> None:
+        time, node, _ = self._parts()
+        if self._frozen is not None and self._may_set_clock():
+            was_followed = self._frozen.is_followed
+            to_ms = self._frozen.follow(time.now_ms)
+            if to_ms != time.now_ms:
+                step = partial(time.set_wall_clock, to_ms)
+                skips_missed = was_followed != self._frozen.is_followed
+                self._setting_clock = asyncio.create_task(node.set_clock(step, skips_missed))
+        if self._setting_clock is not None:
+            await asyncio.shield(self._setting_clock)
+            self._setting_clock = None
+
+    def _may_set_clock(self) -> bool:
+        """A step would end the leases of running jobs."""
+        return self._setting_clock is None and not self._parts()[1].is_running_jobs()
 
     def _on_change(self) -> None:
         self._changed.set()
@@ -210,7 +242,7 @@ class VirtualCluster:
         """What makes a client's workers run in virtual time."""
         time = self._parts()[0]
         return Environment(
-            lambda: time.now_ms, 0, time.elsewhere, self._wrap_handler, start_from_thread
+            lambda: self.now_ms, 0, time.elsewhere, self._wrap_handler, start_from_thread
         )
 
     def _wrap_handler(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
@@ -251,7 +283,9 @@ class VirtualCluster:
     @property
     def now_ms(self) -> int:
         """The current virtual time, in epoch milliseconds."""
-        return self._parts()[0].now_ms
+        now_ms = self._parts()[0].now_ms
+        target_ms = now_ms if self._frozen is None else self._frozen.target_ms(now_ms)
+        return target_ms if target_ms != now_ms and self._may_set_clock() else now_ms
 
     async def advance(
         self,
@@ -273,11 +307,13 @@ class VirtualCluster:
         )
         if length < timedelta():
             raise ValueError(f"cannot advance by a negative duration: {length}")
+        await self._follow_frozen_time()
         await self._parts()[0].pass_until(self.now_ms + length // _MS)
 
     async def advance_to(self, instant: Instant) -> None:
         """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
         to_ms = instant_ms(instant, "instant")
+        await self._follow_frozen_time()
         if to_ms < self.now_ms:
             raise ValueError(f"cannot go back in time: {instant} is before {self.now.isoformat()}")
         await self._parts()[0].pass_until(to_ms)
@@ -300,19 +336,24 @@ class VirtualCluster:
 
     async def _run(self, left: Callable[[], list[Execution]], within: timedelta) -> timedelta:
         time, _, _ = self._parts()
-        began_ms = time.now_ms
-        by_ms = began_ms + within // _MS
+        await self._follow_frozen_time()
+        clock = asyncio.get_running_loop().time  # the wall clock may be set meanwhile
+        began_s = clock()
+
+        def passed() -> timedelta:
+            return int((clock() - began_s) * 1_000 + 1e-3) * _MS
+
         with time.asked():
             await time.rest()
             while executions := left():
-                if time.now_ms >= by_ms:
+                if (left_ms := (within - passed()) // _MS) <= 0:
                     raise NotIdle(describe_unfinished(executions, time.now_ms, within))
                 self._changed.clear()
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout((by_ms - time.now_ms) / 1_000):
+                    async with asyncio.timeout(left_ms / 1_000):
                         await self._changed.wait()
                 await time.rest()
-        return (time.now_ms - began_ms) * _MS
+        return passed()
 
     def _parts(self) -> tuple[VirtualTime, EmbeddedNode, VirtualNetwork]:
         if self._time is None or self._node is None or self._network is None:

@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self
 
-from timeball.client.api.base import wall_ms
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
@@ -51,7 +50,8 @@ class RecordingCluster:
             name, if no imported module or more than one has a task of that name.
         retry: Run the retries of a failed job at once, and count only its last error.
         raise_errors: Raise a task's exception from the call that ran it. If False, see `errors`.
-        start: The initial time. Default: the real time.
+        start: The initial time. Default: the real time, or the time that the test sets with
+            freezegun or time-machine.
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds the cluster's randomness.
         check_replays: Replay each durable task once more when it returns, and fail the test with
@@ -83,8 +83,7 @@ class RecordingCluster:
         if self._started is not None:
             raise RuntimeError("this cluster was already started; create a new one")
         self._opener = sys._getframe(1).f_globals
-        start = wall_ms() if self._start is None else self._start
-        cluster = OrderedCluster(start=start, queues=self._queues, seed=self._seed)
+        cluster = OrderedCluster(start=self._start, queues=self._queues, seed=self._seed)
         with ExitStack() as stack:
             node = InlineNode(cluster, self._catalog, self._start is None)
             stack.callback(node.stop)
@@ -99,6 +98,7 @@ class RecordingCluster:
             worker.access = WorkerAccess(WORKER, redirect.sync_client, _target(redirect.client))
             stack.enter_context(guards.forbidding())  # for the processes that the test starts
             stack.enter_context(redirect.applied())
+            stack.callback(worker.task_loop.close)  # leftover tasks may still use the cluster
             self._started, self._stack = (node, worker), stack.pop_all()
         return self
 

@@ -2,7 +2,7 @@
 
     caller     task     runs
     blocking   plain    directly
-    blocking   async    in a new event loop
+    blocking   async    in the cluster's `TaskLoop`
     async      plain    directly
     async      async    in the caller's event loop
 
@@ -24,14 +24,18 @@ from typing import Any
 from timeball.client.durable.direct_call import CallPlain, PlainCall, call_handler
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, call_plain
-from timeball.client.hooks.registry import run_in_new_loop
+from timeball.client.hooks.registry import RUN_ASYNC_HOOK, await_with_asgiref
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime import django_project
+from timeball.client.testing.loops import TaskLoop
 from timeball.client.transport.scopes import current_loop
 
 
 def call_blocking(
-    handler: HandlerSpec, middleware: Sequence[HandlerMiddleware], context: ExecutionContext
+    handler: HandlerSpec,
+    middleware: Sequence[HandlerMiddleware],
+    context: ExecutionContext,
+    loop: TaskLoop,
 ) -> object:
     """Run a handler to its end, and return its result."""
     call: PlainCall
@@ -39,13 +43,16 @@ def call_blocking(
         call = partial(call_plain, handler.function, context)
     elif django_project.is_ready():
         call = partial(
-            _in_asgiref_loop, partial(call_handler, handler, middleware, context, _with_asgiref)
+            _through_asgiref, loop, call_handler(handler, middleware, context, _with_asgiref)
         )
     elif handler.run_in == "loop":
-        call = partial(run_in_new_loop, call_handler(handler, middleware, context, _directly))
+        call = partial(loop.call, call_handler(handler, middleware, context, _directly))
     else:
-        call = partial(_beside_new_loop, partial(call_handler, handler, middleware, context))
-    call = partial(contextvars.copy_context().run, call)
+        call = partial(_beside_loop, loop, partial(call_handler, handler, middleware, context))
+    with loop.blocking_call():
+        variables = contextvars.copy_context()
+    variables.run(RUN_ASYNC_HOOK.set, loop.call)
+    call = partial(variables.run, call)
     if current_loop() is not None and django_project.is_ready():
         return _in_database_thread(call)
     return call()
@@ -63,8 +70,8 @@ async def _directly(call: PlainCall) -> object:
     return call()
 
 
-def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) -> object:
-    """Run middleware in another thread's event loop, and its blocking calls in this thread."""
+def _beside_loop(loop: TaskLoop, run: Callable[[CallPlain], Coroutine[Any, Any, object]]) -> object:
+    """Run middleware in another thread, and its blocking calls in this thread."""
     calls: SimpleQueue[tuple[PlainCall, Future[object]] | None] = SimpleQueue()
 
     def hand_back(call: PlainCall) -> Awaitable[object]:
@@ -74,7 +81,7 @@ def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) ->
 
     with ThreadPoolExecutor(1) as executor:
         variables = contextvars.copy_context()
-        ended = executor.submit(variables.run, run_in_new_loop, run(hand_back))
+        ended = executor.submit(variables.run, loop.call, run(hand_back))
         ended.add_done_callback(lambda _: calls.put(None))
         for call, future in iter(calls.get, None):
             if future.set_running_or_notify_cancel():
@@ -91,10 +98,18 @@ async def _with_asgiref(call: PlainCall) -> object:
     return await sync_to_async(call)()
 
 
-def _in_asgiref_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
-    from asgiref.sync import async_to_sync
+def _through_asgiref(loop: TaskLoop, work: Coroutine[Any, Any, object]) -> object:
+    """Run `loop` in another thread, and the `sync_to_async` calls of `work` in this one."""
+    results = []
 
-    return async_to_sync(run, force_new_loop=True)()  # the caller's loop may be blocked
+    async def keep_result() -> None:
+        results.append(await work)
+
+    async def run(call_here: CallPlain) -> None:
+        await call_here(partial(await_with_asgiref, keep_result(), asyncio.get_running_loop()))
+
+    _beside_loop(loop, run)
+    return results[0]
 
 
 def _in_database_thread(call: PlainCall) -> object:

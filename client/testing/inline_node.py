@@ -60,6 +60,7 @@ class OrderedCluster(VirtualCluster):
     """Does not spread jobs over partitions, which would make their order depend on the time."""
 
     _IN_ORDER = True
+    _STARTS_NOW = True
 
 
 class InlineNode:
@@ -145,6 +146,7 @@ class InlineNode:
 
     async def claim(self) -> Delivery | None:
         """Claim one due execution that there is a function for, and start its attempt."""
+        await self.cluster._follow_frozen_time()
         if self._backlog and (delivery := await self._claim(**self._backlog)):
             return delivery
         self._backlog = None

@@ -46,6 +46,7 @@ from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
+from timeball.client.testing.loops import TaskLoop
 from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectStream
@@ -89,6 +90,7 @@ class InlineWorker:
         self.raised: list[BaseException] = []
         """Those that were raised to a caller."""
         self.replay_checks = ReplayChecks(rules.check_replays)
+        self.task_loop = TaskLoop()
         self._transaction_keys = TransactionKeys()
         self._node = node
         self._catalog = catalog
@@ -294,7 +296,7 @@ class InlineWorker:
                 if isinstance(result := self._outcomes.pop(context.token), BaseException):
                     raise result
             elif blocking:
-                result = call_blocking(handler, middleware, context)
+                result = call_blocking(handler, middleware, context, self.task_loop)
             else:
                 result = await call_async(handler, middleware, context)
         except BaseException as error:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent import futures
+from contextlib import contextmanager
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeVar
 
-from timeball.client.hooks.registry import in_new_thread
-from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood, start_from_thread
+from timeball.client.hooks.registry import in_new_thread, run_in_new_loop
+from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood, real_s, start_from_thread
 from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
 
 _POLL_S = 0.005
 _MIN_TIMEOUT_S = 5.0
+_BLOCKS_TASK_LOOP: ContextVar[bool] = ContextVar("timeball_blocks_task_loop", default=False)
 _WOULD_BLOCK = (
     "a blocking call would stop the event loop that runs the virtual cluster: await the async "
     "form (aenqueue, Client), wrap the code in asyncio.to_thread, or use ImmediateCluster"
@@ -49,8 +52,10 @@ def wait_for_other_loop(
 class SteppedLoop:
     """An event loop without a thread: it runs only during calls, in a thread that makes one."""
 
-    def __init__(self) -> None:
-        self._runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
+    def __init__(
+        self, factory: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop
+    ) -> None:
+        self._runner = asyncio.Runner(loop_factory=factory)
         self._driving = threading.Lock()
 
     @property
@@ -79,9 +84,13 @@ class SteppedLoop:
         else:
             in_new_thread(self._runner.close)
 
+    def _context(self) -> Context | None:
+        """Return the context variables for a call. By default, all calls share theirs."""
+        return None
+
     def _drive(self, work: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._runner.run(work)
+            return self._runner.run(work, context=self._context())
         except TimeStood:  # it comes from the loop, which leaves the call pending
             for task in asyncio.all_tasks(self.loop):
                 if task.get_coro() is work:
@@ -92,6 +101,43 @@ class SteppedLoop:
             raise
         finally:
             self._driving.release()
+
+
+class TaskLoop(SteppedLoop):
+    """Runs the async code of an inline cluster's jobs, so that they can share connections."""
+
+    def __init__(self) -> None:
+        super().__init__(asyncio.new_event_loop)
+        if isinstance(loop := self.loop, asyncio.BaseEventLoop):
+            vars(loop)["time"] = real_s  # under freezegun, a sleep would never end
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine. It gets a new loop only if a task blocks this one to wait for it."""
+        with self.blocking_call():
+            if _BLOCKS_TASK_LOOP.get() or not self._responds():
+                return run_in_new_loop(work)
+            return self.run(work)
+
+    @contextmanager
+    def blocking_call(self) -> Iterator[None]:
+        """If a task of this loop makes the call, note that for the threads that it waits for."""
+        outer = _BLOCKS_TASK_LOOP.set(_BLOCKS_TASK_LOOP.get() or current_loop() is self.loop)
+        try:
+            yield
+        finally:
+            _BLOCKS_TASK_LOOP.reset(outer)
+
+    def _responds(self) -> bool:
+        """A task may be joining this thread."""
+        responded, until_s = threading.Event(), real_s() + _MIN_TIMEOUT_S
+        self.loop.call_soon_threadsafe(responded.set)
+        while self.loop.is_running() and not responded.wait(_POLL_S):
+            if real_s() > until_s:
+                return False
+        return True
+
+    def _context(self) -> Context:
+        return copy_context()
 
 
 async def _result_of(future: futures.Future[T]) -> T:

@@ -20,7 +20,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import CURRENT
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
-from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
+from timeball.client.testing.cluster import DAY, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
@@ -42,7 +42,7 @@ class SyncVirtualCluster:
         self,
         *,
         tasks: Tasks = (),
-        start: Instant = START,
+        start: Instant | None = None,
         queues: Sequence[str] | None = None,
         seed: int = 0,
         patience: timedelta | None = None,

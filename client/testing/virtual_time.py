@@ -149,6 +149,10 @@ class VirtualTime:
 
     # --- letting it pass ---------------------------------------------------------------------
 
+    def set_wall_clock(self, instant_ms: int) -> None:
+        """Step the wall clock in either direction. The loop's timers are not affected."""
+        self._start_ms += instant_ms - self.now_ms
+
     async def pass_until(self, instant_ms: int) -> None:
         """Advance to a time in epoch milliseconds, and run everything that is due by then."""
         self.check_loop()
@@ -187,7 +191,7 @@ class VirtualTime:
 
     @contextmanager
     def _frozen(self) -> Iterator[_OutsideWork]:
-        work = _OutsideWork(_real_s() + self._max_freeze_s, EXECUTION.get(None))
+        work = _OutsideWork(real_s() + self._max_freeze_s, EXECUTION.get(None))
         self._outside.append(work)
         try:
             yield work
@@ -224,7 +228,7 @@ class VirtualTime:
         if events or (timeout is not None and timeout <= 0):
             return events
         if busy_until_s := [work.until_s for work in self._outside if not work.is_waiting]:
-            left_s = max(busy_until_s) - _real_s()
+            left_s = max(busy_until_s) - real_s()
             if left_s > 0 and (events := self._real_select(left_s)):
                 return events
         if self._come_to_rest():
@@ -254,10 +258,10 @@ class VirtualTime:
         self._now_s = self._begin_s + passed_us / 1_000_000
         for work in self._outside:
             if work.is_waiting:
-                work.until_s = _real_s() + self._max_freeze_s
+                work.until_s = real_s() + self._max_freeze_s
 
 
-def _real_s(clock: Callable[[], float] = time.monotonic) -> float:
+def real_s(clock: Callable[[], float] = time.monotonic) -> float:
     """Read the real clock. freezegun does not replace a default argument."""
     return clock()
 

@@ -2,8 +2,8 @@
 
 This is the only server module that `timeball.client.testing` imports, so it re-exports what that
 needs. Log entries are not spaced out, and nothing is leased ahead of its due time, so tests are
-exact to the millisecond. The dispatcher checks the clock hourly, because it never steps. The
-archive is in memory.
+exact to the millisecond. The dispatcher checks the clock hourly, because only `set_clock`
+steps it. The archive is in memory.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import random
 import shutil
 import tempfile
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -29,11 +29,12 @@ from timeball.cluster.config import (
     Settings,
 )
 from timeball.cluster.derived.failures import StateObserver
-from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
+from timeball.cluster.dev.single_node_consensus import TERM, SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.server.node import DISPATCH, Node
 from timeball.cluster.state.machine import ApplyResult
-from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
+from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, JobState
+from timeball.cluster.state.schema.operations import PauseJob, ResumeJob, RewindLogTime
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp
 
@@ -125,6 +126,36 @@ class EmbeddedNode(Node):
         await self.group.stop()
         self._remove()
 
+    async def set_clock(self, step: Callable[[], None], skips_missed: bool) -> None:
+        """Call `step`, which sets the wall clock, and take the new time without any passing.
+
+        With `skips_missed`, schedules do not catch up with the time in between.
+        """
+        group, log = self.group, self.group.consensus
+        group.log_time.suspend()
+        while group.commit.pending or log.applied_index < log.commit_index:  # noqa: ASYNC110 (brief)
+            await asyncio.sleep(0)
+        schedules = list(self._active_schedules()) if skips_missed else []
+        for job in schedules:
+            await group.commit.propose(PauseJob(job))
+        step()
+        if group.log_time.ahead_ms:
+            await group.commit.propose(RewindLogTime(self.wall_clock_ms()))
+            group.commit.forget_log_time()
+        for job in schedules:
+            await group.commit.propose(ResumeJob(job))
+        group.log_time.resume(TERM)
+        while log.leading_term and not group.serving:  # noqa: ASYNC110 (as above)
+            await asyncio.sleep(0)
+
+    def _active_schedules(self) -> Iterator[int]:
+        after = None
+        while True:
+            page = self.group.state.list_jobs(after=after, state=JobState.ACTIVE)
+            yield from (job.id for job in page.items if job.recurrence is not None)
+            if (after := page.next_after) is None:
+                return
+
     # --- what is left to do ------------------------------------------------------------------
 
     def due(self) -> list[Execution]:
@@ -158,6 +189,10 @@ class EmbeddedNode(Node):
             return execution.due_ms
         obstacles = self.group.state.limit_obstacles(execution, now_ms)
         return max((each.until_ms for each in obstacles), default=0)
+
+    def is_running_jobs(self) -> bool:
+        """Return whether a worker has a lease; from any thread."""
+        return any(x.job.options.workflow is None for x in list(self.group.state.leased.values()))
 
     def suspended(self) -> int:
         """Return how many executions are suspended."""

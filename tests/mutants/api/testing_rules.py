@@ -4,6 +4,14 @@ from mutants.mutant import Mutant
 
 RULES = (
     Mutant(
+        "time-races-ahead-of-a-thread",
+        "Virtual time freezes again when a thread has its response.",
+        "client/testing/virtual_time.py::_OutsideWork.is_waiting",
+        "not all(call.done() for call in self.calls)",
+        "bool(self.calls)",
+        ["test_time_passes_only_while_a_blocking_handler_waits_for_the_cluster"],
+    ),
+    Mutant(
         "test-client-is-not-redirected",
         "While a test cluster is open, no client of the application reaches a real one.",
         "client/api/base.py::BaseClient._route",

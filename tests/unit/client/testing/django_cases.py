@@ -176,6 +176,18 @@ class InTransaction(TestCase):
         with ImmediateCluster():
             self.assertRaises(ZeroDivisionError, divide.enqueue, 0)  # noqa: PT027
 
+    def test_async_tasks_share_an_event_loop(self):
+        loops = set()
+
+        @App("loops").task
+        async def note() -> int:
+            loops.add(asyncio.get_running_loop())
+            return await rows.acount()
+
+        with ImmediateCluster():
+            assert [note.enqueue().result() for _ in range(2)] == 2 * [rows.count()]
+        assert len(loops) == 1
+
     def test_durable_django_tasks(self):
         later = [count_later, acount_later]
         for cluster in (ImmediateCluster(), SyncVirtualCluster(tasks=later, patience_s=100)):

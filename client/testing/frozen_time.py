@@ -1,0 +1,68 @@
+"""Notices when a test sets the time with freezegun or time-machine.
+
+A decorator sets it only after the fixtures have started, so a cluster cannot just read it once.
+"""
+
+from __future__ import annotations
+
+import datetime
+import sys
+from typing import NamedTuple
+
+from timeball.client.api.base import wall_ms
+from timeball.client.testing.virtual_time import real_s
+
+_DRIFT_MS = 1_000
+"""A ticking clock has been set if it differs by more than this from where it should be."""
+
+
+class _Reading(NamedTuple):
+    frozen_ms: int
+    real_ms: int
+    is_ticking: bool
+
+
+class FrozenTime:
+    """The frozen time that one cluster follows. With `returns`, it takes real time afterwards."""
+
+    def __init__(self, *, returns: bool) -> None:
+        self._returns = returns
+        self._followed: _Reading | None = None
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether time was frozen at the last call of `follow`."""
+        return self._followed is not None
+
+    def target_ms(self, now_ms: int) -> int:
+        """Return the time that a cluster at `now_ms` should have."""
+        return self._target_ms(_read(), now_ms)
+
+    def follow(self, now_ms: int) -> int:
+        """Like `target_ms`, for a cluster that then takes that time."""
+        target_ms = self._target_ms(reading := _read(), now_ms)
+        self._followed = reading
+        return target_ms
+
+    def _target_ms(self, new: _Reading | None, now_ms: int) -> int:
+        old = self._followed
+        if new is None:
+            return max(now_ms, wall_ms()) if old and self._returns else now_ms
+        if old is None or new.frozen_ms < old.frozen_ms:
+            return new.frozen_ms
+        ticked_ms = new.real_ms - old.real_ms + _DRIFT_MS if new.is_ticking else 0
+        is_moved = new.frozen_ms > old.frozen_ms + ticked_ms
+        return max(now_ms, new.frozen_ms) if is_moved else now_ms  # `advance` may be ahead of it
+
+
+def _read() -> _Reading | None:
+    hatch = getattr(sys.modules.get("time_machine"), "escape_hatch", None)
+    if not (
+        datetime.datetime.__module__.startswith("freezegun") or (hatch and hatch.is_travelling())
+    ):
+        return None
+    # Not `time.time`, for which freezegun gives the real time near the start of a thread.
+    first, second = (datetime.datetime.now(datetime.UTC).timestamp() for _ in range(2))
+    if first < 1:  # a cluster has no times before 1970
+        return None
+    return _Reading(round(first * 1e6) // 1_000, round(real_s() * 1_000), first != second)
