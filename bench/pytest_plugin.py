@@ -93,8 +93,9 @@ def _register_cluster(config: pytest.Config, loop: str, fixture: Any, **options:
         async def cluster(self, request: pytest.FixtureRequest) -> AsyncIterator[VirtualCluster]:
             from timeball.client.testing import VirtualCluster
 
-            async with VirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
-                yield cluster
+            with _reporting(has_workers=True):
+                async with VirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
+                    yield cluster
 
     config.pluginmanager.register(AsyncFixture(), f"timeball-{loop}-cluster")
 
@@ -123,7 +124,7 @@ def timeball_immediate(request: pytest.FixtureRequest) -> Iterator[ImmediateClus
     """An `ImmediateCluster`: each job runs before its enqueue returns."""
     from timeball.client.testing import ImmediateCluster
 
-    with ImmediateCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
+    with _reporting(), ImmediateCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
         yield cluster
 
 
@@ -132,7 +133,7 @@ def timeball_recording(request: pytest.FixtureRequest) -> Iterator[RecordingClus
     """A `RecordingCluster`: jobs are recorded, and run only on request."""
     from timeball.client.testing import RecordingCluster
 
-    with RecordingCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
+    with _reporting(), RecordingCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
         yield cluster
 
 
@@ -141,8 +142,17 @@ def timeball_sync_cluster(request: pytest.FixtureRequest) -> Iterator[SyncVirtua
     """A started `SyncVirtualCluster`, for plain tests. See the `timeball` marker."""
     from timeball.client.testing import SyncVirtualCluster
 
-    with SyncVirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
+    with (
+        _reporting(has_workers=True),
+        SyncVirtualCluster(**_options(request, _ONLY_INLINE)) as cluster,
+    ):
         yield cluster
+
+
+def _reporting(*, has_workers: bool = False) -> contextlib.AbstractContextManager[None]:
+    from timeball.client.runtime.mistakes import reporting_to_test
+
+    return reporting_to_test(has_workers=has_workers)
 
 
 def _options(request: pytest.FixtureRequest, without: tuple[str, ...]) -> dict[str, Any]:

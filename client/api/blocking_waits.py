@@ -1,16 +1,20 @@
-"""Refuses, or warns of, a blocking wait in a worker's event loop, where it stops all async tasks.
+"""Refuses, or warns of, a blocking wait in an event loop, where it stops all async tasks.
 
-A wait without a time limit is refused, because it may need this worker and then never ends. The
+In a worker's loop, a wait without a time limit is refused: it may need this worker to end. The
 worker's own client also refuses bounded waits for jobs. Any other wait works, with a warning.
 """
 
 from __future__ import annotations
 
+import inspect
+import sys
+import traceback
 from contextvars import ContextVar
 
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import MAX_DELAY_MS
-from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.runtime.mistakes import caller_level, warn_of_mistake
+from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import loop_and_thread
 
 WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=None)
@@ -25,10 +29,18 @@ def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
         refused_in: The `loop_and_thread` in which even a bounded wait is refused.
     """
     here = loop_and_thread()
-    if here is None or here not in (refused_in, WORKER_LOOP.get()):
+    if here is None:
         return
     limit_ms = MAX_DELAY_MS if wait_ms is None else duration_ms(wait_ms, "wait_ms")
     if limit_ms <= 0:
+        return
+    if here not in (refused_in, WORKER_LOOP.get()):
+        if EXECUTION.get(None) is None and _is_in_coroutine():
+            warn_of_mistake(
+                "this wait blocks the event loop, and every request that it serves. Get the job "
+                "with `await task.aenqueue(...)` or `await task.ajob(id)` and await its methods, "
+                "or use asyncio.to_thread"
+            )
         return
     if limit_ms >= MAX_DELAY_MS or here == refused_in:
         raise RuntimeError(
@@ -41,3 +53,10 @@ def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
         f"{limit_ms} ms. Await a method of current_client(), or use asyncio.to_thread",
         kind="blocking wait",
     )
+
+
+def _is_in_coroutine() -> bool:
+    """A loop also counts as running while another greenlet runs it, as under Playwright."""
+    frames = traceback.walk_stack(sys._getframe(caller_level() - 1))
+    flags = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+    return any(frame.f_code.co_flags & flags for frame, _ in frames)

@@ -16,7 +16,6 @@ from timeball.client.api.audit import AuditCalls
 from timeball.client.api.backup import BackupCalls
 from timeball.client.api.base import Environment, Transport, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher, send_batch
-from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
@@ -26,8 +25,8 @@ from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_k
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
+from timeball.client.api.rescheduling import RescheduleCalls
 from timeball.client.api.tasks import TaskCalls
-from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.versions import VersionCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
@@ -57,15 +56,14 @@ class Client(
     ApiKeyCalls,
     AuditCalls,
     BackupCalls,
-    BulkCalls,
     ClusterCalls,
     DeadLetterCalls,
     DurableCalls,
     LimitCalls,
     NotificationCalls,
     QueueCalls,
+    RescheduleCalls,
     TaskCalls,
-    TimetableCalls,
     VersionCalls,
     WorkerCalls,
     WorkflowCalls,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, TypedDict, Unpack
+from typing import Any, TypedDict, TypeVar, Unpack
 
 from timeball.client import messages
 from timeball.client.api import facts
@@ -13,9 +13,11 @@ from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Time, instant
-from timeball.client.errors import NotFound, TimeballError
+from timeball.client.errors import InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
+
+R = TypeVar("R", messages.Replayed, messages.Purged)
 
 
 class DeadFilters(TypedDict, total=False):
@@ -101,25 +103,46 @@ class DeadLetterCalls(ExecutionCalls):
         with that name and all later ones, so that they run again.
         """
         options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
-        results: list[messages.Replayed] = []
-        for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
+
+        async def send(batch: object) -> list[messages.Replayed]:
             body = encode_request({"execution_ids": batch, **options})
             call = HttpCall("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
                 response = await self._call(call)
             log_warnings(response.warnings)
-            results.extend(response.results)
-        return results
+            return response.results
+
+        return await self._for_letters(execution_ids, send)
 
     @facts.changes()
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
         """Delete dead executions. Returns one result per id, in order."""
-        results: list[messages.Purged] = []
-        for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
+
+        async def send(batch: object) -> list[messages.Purged]:
             body = encode_request({"execution_ids": batch})
             call = HttpCall("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
-            results.extend((await self._call(call)).results)
+            return (await self._call(call)).results
+
+        return await self._for_letters(execution_ids, send)
+
+    async def _for_letters(
+        self, ids: Sequence[str], send: Callable[[object], Awaitable[list[R]]]
+    ) -> list[R]:
+        """Send ids in batches. An id from before its job was rescheduled stands for the new one."""
+        results: list[R] = []
+        for batch in in_batches([await self._letter_id(each) for each in ids]):
+            results += await send(batch)
+        for index, result in enumerate(results):
+            if result.status == "unknown" and (moved := await self._moved_to(result.execution_id)):
+                [results[index]] = await send([moved])
         return results
+
+    async def _moved_to(self, given: str) -> str:
+        try:
+            found = await self.execution(given)
+        except (NotFound, InvalidRequest):
+            return ""
+        return "" if found.origin or found.execution_id == given else found.execution_id
 
     async def _letter_id(self, given: str) -> str:
         try:

@@ -221,10 +221,15 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
 
         Raises `NotFound`, or `Conflict` if it has no such sleep.
         """
-        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/end-sleep"
+        execution_id = await self._execution_id(execution_id)
         body = encode_request(messages.EndSleep(name))
         with needing_durable_tasks():
-            return await self._call(HttpCall("POST", path, messages.SleepEnded, body))
+            return await self._following(
+                execution_id,
+                lambda path: self._call(
+                    HttpCall("POST", f"{path}/end-sleep", messages.SleepEnded, body)
+                ),
+            )
 
     @facts.changes()
     async def continue_execution(
@@ -251,12 +256,17 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             NotFound: There is no such execution.
             Conflict: It has not ended, has no such checkpoint, or runs a workflow.
         """
-        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/continue"
+        execution_id = await self._execution_id(execution_id)
         body = encode_request(
             messages.ContinueRequest(from_checkpoint=from_checkpoint, version=version)
         )
         with needing_durable_tasks("continuing an execution"):
-            created = await self._create(path, messages.JobCreated, body, request_id)
+            created = await self._following(
+                execution_id,
+                lambda path: self._create(
+                    f"{path}/continue", messages.JobCreated, body, request_id
+                ),
+            )
         log_warnings(created.warnings)
         return created
 
@@ -358,12 +368,19 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int
     ) -> AsyncIterator[Any]:
         """`what` names both the path of an execution's list and the field of its pages."""
-        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/{what}"
-        pages = self._pages(path, _PAGE_TYPES[what], {"limit": limit}, consistency, min_index)
-        with needing_durable_tasks():
-            async for page in pages:
-                for item in getattr(page, what):
-                    yield item
+        execution_id = await self._execution_id(execution_id)
+        while True:
+            path = f"/v1/executions/{segment(execution_id)}/{what}"
+            pages = self._pages(path, _PAGE_TYPES[what], {"limit": limit}, consistency, min_index)
+            try:
+                with needing_durable_tasks():
+                    async for page in pages:
+                        for item in getattr(page, what):
+                            yield item
+                return
+            except NotFound as error:
+                if not (execution_id := error.replaced_by):  # it was rescheduled
+                    raise
 
     @facts.changes(logged=False)
     async def write_checkpoints(

@@ -140,7 +140,7 @@ class ExecutionCalls(StoreCalls):
         return (await self._following(execution_id, read)).wait_reason
 
     async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
-        """Read an execution's path, or that of the execution that the id stands for."""
+        """Request an execution's path, or that of the execution that the id stands for."""
         while True:
             try:
                 return await read(f"/v1/executions/{segment(given)}")
@@ -181,16 +181,14 @@ class ExecutionCalls(StoreCalls):
     async def _set_paused(
         self, given: str, action: str, request: messages.PauseRequest | None
     ) -> messages.PauseChanged:
-        execution_id = await self._execution_id(given)
         body = None if request is None else encode_request(request)
-        while True:
-            path = f"/v1/executions/{segment(execution_id)}/{action}"
-            try:
-                with needing_durable_tasks("pausing an execution"):
-                    return await self._call(HttpCall("POST", path, messages.PauseChanged, body))
-            except NotFound as error:
-                if not (execution_id := error.replaced_by):  # it was rescheduled
-                    raise
+
+        async def send(path: str) -> messages.PauseChanged:
+            call = HttpCall("POST", f"{path}/{action}", messages.PauseChanged, body)
+            with needing_durable_tasks("pausing an execution"):
+                return await self._call(call)
+
+        return await self._following(await self._execution_id(given), send)
 
     async def _execution_id(self, given: str) -> str:
         """Return the id of a one-time job's execution for the job's id; any other as it is."""

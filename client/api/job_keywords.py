@@ -12,9 +12,17 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from timeball.client.definitions import celery_names
 from timeball.client.definitions.named_limits import as_limits
-from timeball.client.messages import Debounce, Duration, Idempotency, NewJob, Retry, Schedule, Time
+from timeball.client.messages import (
+    Debounce,
+    Duration,
+    Idempotency,
+    NewJob,
+    Retry,
+    Schedule,
+    Time,
+    hints,
+)
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
 
@@ -60,8 +68,7 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
     fields: dict[str, Any] = {}
     for name, value in given.items():
         if name not in allowed:
-            if hint := celery_names.OPTIONS.get(name):
-                raise TypeError(f"{caller}: unknown option {name!r}; {hint}")
+            hints.refuse_keywords(caller, [name], hints.OPTIONS)
             raise TypeError(
                 f"{caller}: unknown option {name!r}{suggestion(name, allowed)}; "
                 f"allowed: {', '.join(allowed)}"

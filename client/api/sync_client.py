@@ -283,6 +283,8 @@ class SyncClient:
 
     wait_reason = blocking(Client.wait_reason)
     pause_execution = blocking(Client.pause_execution)
+    reschedule = blocking(Client.reschedule)
+    run_now = blocking(Client.run_now)
     resume_execution = blocking(Client.resume_execution)
     send_message = blocking(Client.send_message)
     send_request = blocking(Client.send_request)

@@ -17,6 +17,7 @@ from timeball.client.compatibility import older_servers
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
+from timeball.client.runtime.mistakes import report_to_test
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 from timeball.client.transport.http import AsyncTransport
 
@@ -29,11 +30,12 @@ def _warn_of_dropped_options(name: str, payload: Any, given: Mapping[str, Any]) 
     missing = (key for key in JobKeywords.__annotations__ if key not in given)
     dropped = [key for key in missing if options.get(key) is not None]
     if dropped:
-        log.warning(
-            "put_job(%r) does not apply these options of task %r: %s; pass them too, or use the "
-            "task's put_schedule",
-            *(name, payload.task, ", ".join(dropped)),
+        text = (
+            f"put_job({name!r}) does not apply these options of task {payload.task!r}: "
+            f"{', '.join(dropped)}; pass them too, or use the task's put_schedule"
         )
+        log.warning("%s", text)
+        report_to_test(text)
 
 
 class TimetableCalls(JobCalls):

@@ -12,7 +12,7 @@ MOVED = {
     "aliases": "compatibility.import_paths",
     "api.limits": "api.named_limits",
     "blocking": "api.sync_client",
-    "celery_names": "definitions.celery_names",
+    "celery_names": "messages.hints",
     "cli.commands.limits": "cli.commands.named_limits",
     "client": "api.client",
     "context": "handlers.context",

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, overload
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -19,6 +20,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.headers import headers_in, is_reserved
+from timeball.client.definitions.likely_seconds import checks_delay
 from timeball.client.definitions.sensitive import Masker, arguments_in, names_in
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import LeaseLost
@@ -28,6 +30,7 @@ from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.limit_methods import RunLimits
 from timeball.client.messages import Delivery, NewStep, StepContext, clip
 from timeball.client.messages.durations import either
+from timeball.client.runtime.mistakes import is_called_by_user, report_to_test
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
 from timeball.client.workflows.steps import Steps
@@ -52,6 +55,7 @@ class RetryLater(Exception):
     still counts towards `max_attempts`; to poll, raise `Snooze` instead.
     """
 
+    @checks_delay
     def __init__(
         self, after_ms: Duration | None = None, message: str = "", *, after: timedelta | None = None
     ) -> None:
@@ -393,6 +397,8 @@ class ExecutionContext(DurableMethods):
                 return
             self.warnings = (*known, text)
         log.warning("execution %s: %s", self.execution_id, text)
+        if not is_called_by_user():
+            report_to_test(text)
 
     def masker(self) -> Masker | None:
         """Return the masker; None if the job has no sensitive arguments (for the worker)."""
@@ -469,6 +475,12 @@ class ExecutionContext(DurableMethods):
     def scheduled_at(self) -> datetime:
         """The scheduled time of this execution, in UTC; the same on every attempt."""
         return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.nominal_ms)
+
+    @property
+    def scheduled_at_local(self) -> datetime:
+        """`scheduled_at` in the zone of the job's first cron rule, or else its task's, or UTC."""
+        zone = self.delivery.time_zone or (self.task_call and self.task_call[0].time_zone) or UTC
+        return self.scheduled_at.astimezone(ZoneInfo(zone) if isinstance(zone, str) else zone)
 
     @property
     def idempotency_key(self) -> str:

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from timeball.client.definitions.times import Duration, ScheduleWarning, duration_ms
+from timeball.client.definitions.likely_seconds import checks_delay
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.limit_methods import (
     BlockingNamedLimitMethods,
     NamedLimitMethods,
@@ -38,11 +39,9 @@ from timeball.client.messages import (
     Suspension,
 )
 from timeball.client.messages.durations import either
-from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.workflows.steps import Step
 
-LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
 P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -91,27 +90,18 @@ class Snooze(Suspended):
     Unlike `RetryLater`, it uses no attempt and records no failure. A number is milliseconds.
     """
 
+    @checks_delay
     def __init__(self, delay_ms: Duration | None = None, *, delay: timedelta | None = None) -> None:
         self.delay_ms = duration_ms(either("delay", delay, delay_ms), "delay_ms")
         if not 0 <= self.delay_ms <= MAX_DELAY_MS:
             raise ValueError(f"delay_ms must be 0 to {MAX_DELAY_MS}, got {self.delay_ms}")
         super().__init__(self.delay_ms)
-        warn_if_meant_as_seconds(delay_ms, "Snooze")
         context = EXECUTION.get(None)
         if context and context.worker_access is not None and BATCH_NOTE not in context.notes:
             context.start_durable().expect(self)
 
-
-def warn_if_meant_as_seconds(number: object, what: str) -> None:
-    """Warn of `sleep("nap", 3600)` and the like, where nothing names the unit."""
-    if isinstance(number, int | float) and number in LIKELY_SECONDS:
-        text = (
-            f"{what}: {number} means {number / 1_000:g} s, because numbers are milliseconds; write "
-            f"timedelta(seconds={number}), or timedelta(milliseconds={number}) if you mean that"
-        )
-        if (context := EXECUTION.get(None)) is not None:
-            context.warn(text)
-        warn_of_mistake(text, category=ScheduleWarning)
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Snooze, (timedelta(milliseconds=self.delay_ms),)  # a number might warn
 
 
 class AsyncResult(Protocol[T_co]):

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from timeball.client.messages.hints import CONSTRUCTOR_KEYWORDS, refuse_keywords
+
 T = TypeVar("T")
 
 _IRREGULAR = {"initial_delay": "initial_ms", "max_delay": "max_ms"}
@@ -57,4 +59,9 @@ class PlainDurations(msgspec.StructMeta):
     if not TYPE_CHECKING:  # type checkers read the `__init__` stub of each class
 
         def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
-            return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))
+            try:
+                return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))
+            except TypeError:
+                name, unknown = cls.__name__, sorted(keywords.keys() - cls.__struct_fields__)
+                refuse_keywords(f"{name}()", unknown, CONSTRUCTOR_KEYWORDS.get(name, {}))
+                raise

@@ -81,6 +81,8 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     batch_group: int = 0
     """Within one response, equal for the batch jobs that have the same keys of named limits. Only
     those may share a call."""
+    time_zone: str = ""
+    """The zone of the first cron rule in the job's schedule, if it has one."""
 
 
 Instruction = Literal["quiet", "terminate"]

@@ -5,6 +5,11 @@ from __future__ import annotations
 import inspect
 import sys
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from timeball.client.runtime.running import EXECUTION
 
 _LIBRARIES = ("timeball.", "django.tasks.", "django_tasks.")
 _MAX_REMEMBERED = 1_000
@@ -24,6 +29,39 @@ class UsageWarning(UserWarning, RuntimeWarning):
     """
 
 
+@dataclass(eq=False)
+class _Test:
+    has_workers: bool
+    error: UsageWarning | None = None
+
+
+_tests: list[_Test] = []
+
+
+@contextmanager
+def reporting_to_test(*, has_workers: bool = False) -> Iterator[None]:
+    """Enable `report_to_test`. At the end, raise a warning that a filter has made an error.
+
+    With `has_workers`, that includes one that has failed an attempt, which a retry would hide.
+    """
+    _tests.append(test := _Test(has_workers))
+    try:
+        yield
+    finally:
+        _tests.remove(test)
+    if test.error is not None:
+        raise test.error
+
+
+def report_to_test(text: str) -> None:
+    """In a pytest fixture, also issue a mistake that is otherwise only logged. Never raises."""
+    for test in _tests[-1:]:
+        try:
+            warn_of_mistake(text)
+        except UsageWarning as error:
+            test.error = test.error or error
+
+
 def warn_of_mistake(
     text: str, *, kind: str = "", category: type[UsageWarning] = UsageWarning
 ) -> None:
@@ -38,7 +76,12 @@ def warn_of_mistake(
     caller = sys._getframe(level - 1)
     mistake = caller.f_code.co_filename, caller.f_lineno, kind or text
     if _warned.get(mistake) is not warnings.filters:
-        warnings.warn(text, category, stacklevel=level)
+        try:
+            warnings.warn(text, category, stacklevel=level)
+        except UsageWarning as error:
+            if _tests and _tests[-1].has_workers and EXECUTION.get(None) is not None:
+                _tests[-1].error = error
+            raise
         if len(_warned) >= _MAX_REMEMBERED:
             _warned.clear()
         _warned[mistake] = warnings.filters
@@ -50,3 +93,9 @@ def caller_level() -> int:
     while frame and frame.f_back and frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
         frame, level = frame.f_back, level + 1
     return level
+
+
+def is_called_by_user() -> bool:
+    """Return whether code outside Timeball has directly called the function that asks."""
+    caller = sys._getframe(1).f_back
+    return caller is None or not caller.f_globals.get("__name__", "").startswith(_LIBRARIES)

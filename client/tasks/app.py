@@ -20,6 +20,7 @@ from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME, VERSION_RULE, is_version
 from timeball.client.messages.durations import with_ms_names
+from timeball.client.messages.hints import APP_ATTRIBUTES, explain_attributes
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.runtime.mistakes import warn_of_mistake
@@ -315,3 +316,6 @@ def _importable_name(module: str) -> str | None:
     while ((path := path.parent) / "__init__.py").is_file() and path.name:
         parts.insert(0, path.name)
     return ".".join(parts)
+
+
+explain_attributes(App, "an app", APP_ATTRIBUTES)

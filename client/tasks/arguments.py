@@ -12,16 +12,19 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
+from datetime import tzinfo
 from typing import Any, Unpack, get_origin
 
 import msgspec
 from msgspec import UNSET
 
-from timeball.client.definitions import celery_names
+from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.definitions.sensitive import MASK, Masker
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_STORED_BYTES
+from timeball.client.messages.hints import OPTIONS, START_OPTIONS
 from timeball.client.messages.validation import explain, suggestion
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.values import surrogates
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import (
@@ -36,6 +39,7 @@ from timeball.client.values.rewriting import Altered
 from timeball.client.values.simple import SimpleArguments
 from timeball.client.values.value_types import ANY, ValueType
 
+_OPTIONS_GO = " (job options go in with_options)"
 _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
 
 
@@ -74,6 +78,8 @@ class Parameters:
         self.defaults = {x.name: x.default for x in named if x.default is not x.empty}
         self.fixed_costs: set[float] = set()
         """Those of the limits in the task's decorator, which no argument can have given."""
+        self.time_zone: str | tzinfo = ""
+        """That of the schedule in the task's decorator, for a job that brings none."""
         self.sensitive = sensitive_names(sensitive, f"task {task!r}")
         for name in self.sensitive:
             if not takes_argument(self.signature, name):
@@ -100,10 +106,15 @@ class Parameters:
         try:
             sent = self.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            unknown = sorted(kwargs.keys() & {"countdown", "eta"} - self._named.keys())
-            hint = "".join(f"; for {name}, {celery_names.OPTIONS[name]}" for name in unknown)
+            unknown = () if self._others else sorted(kwargs.keys() - self._named.keys())
+            hint = "".join(map(_option_hint, unknown))
             raise TypeError(f"{self._task}: {error}{hint}") from None
         others = sent.pop(self._others_name, {})
+        for name in others.keys() & START_OPTIONS:
+            warn_of_mistake(
+                f"{self._task}: {name} is passed to the function, and does not delay the job; "
+                f"{START_OPTIONS[name]}, or give the function a parameter of that name"
+            )
         return {**sent, **others}
 
     def encode(
@@ -223,6 +234,15 @@ class Parameters:
                 except ValueError as error:
                     raise Altered(str(error), (name,)) from None
         return values
+
+
+def _option_hint(name: str) -> str:
+    """Return what to add to the error for a keyword that was probably meant as a job option."""
+    if name == "headers" or CreateKeywords.__annotations__.keys() & {name, f"{name}_ms"}:
+        return f"; for {name}, use with_options({name}=...).enqueue(...)"
+    if (hint := OPTIONS.get(name)) is None:
+        return ""
+    return f"; for {name}, {hint}" + ("" if "with_options" in hint else _OPTIONS_GO)
 
 
 def sensitive_names(given: object, owner: str) -> tuple[str, ...]:

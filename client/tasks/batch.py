@@ -89,6 +89,7 @@ class BatchTask(Task[[T], R]):
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the function directly with a list, without creating jobs."""
+        self._check_direct_call()
         return self._of_list(*args, **kwargs)
 
     def _call_options(

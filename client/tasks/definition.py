@@ -12,7 +12,6 @@ from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
-from timeball.client.definitions.celery_names import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.headers import APP_HEADER, checked_headers
 from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
@@ -29,7 +28,9 @@ from timeball.client.hooks.enqueue import (
 )
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
+from timeball.client.messages.hints import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.outbox.destination import refuse_other_use, wait_limit
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
@@ -51,6 +52,8 @@ from timeball.client.tasks.options import (
     check_schedule,
     checked_aliases,
     checked_options,
+    cron_zone,
+    warn_if_refused,
     with_debounced_defaults,
     with_start,
 )
@@ -156,6 +159,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
+        self._parameters.time_zone = cron_zone(self.options.get("schedule"))
+        warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
@@ -177,7 +182,15 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function directly, without creating a job."""
+        self._check_direct_call()
         return self.function(*args, **kwargs)
+
+    def _check_direct_call(self) -> None:
+        if self.options is not self.declared_options or self._connection is not None:
+            warn_of_mistake(
+                f"{self.name}: this call runs the function here and now, and ignores with_options "
+                "and using; add .enqueue(...) to create a job"
+            )
 
     @property
     def queue(self) -> str:
@@ -437,7 +450,17 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if isinstance(schedule, Recurring) and schedule is self.declared_options.get("schedule"):
             warn = partial(with_periodic_warning, self.name, is_declared)
             create = partial(then, client, create, warn)
-        return then(client, create, partial(bind, client, partial(self._result, client)))
+        read = partial(self._result, client)
+        return then(client, create, partial(bind, client, read, self._may_have_duplicates))
+
+    def _may_have_duplicates(self) -> bool:
+        """Whether an enqueue can return an existing job. Hooks and middleware may add a key."""
+        return bool(
+            self.options.keys() & {"idempotency_key", "request_id", "debounce"}
+            or isinstance(self.declared_options.get("schedule"), Recurring)
+            or needs_preparing(self)
+            or (self.app and self.app.create_middleware)
+        )
 
     def _declarations(self, call: Envelope) -> list[DeclaredJob]:
         """Return what workers declare under each name, if this is that call on a schedule."""
@@ -551,4 +574,4 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return self._result_type.encode(await function(**kwargs))
 
 
-explain_attributes(Task, "task", TASK_ATTRIBUTES)
+explain_attributes(Task, "a task", TASK_ATTRIBUTES)

@@ -3,22 +3,35 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, timedelta, tzinfo
 from functools import reduce
 from operator import getitem
 from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
-from timeball.client.definitions.times import Duration, ScheduleWarning
+from timeball.client.definitions.likely_seconds import warn_if_seconds
+from timeball.client.definitions.times import Duration, normalized
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.durable_methods import LIKELY_SECONDS
 from timeball.client.handlers.executors import RunIn
 from timeball.client.handlers.task_policy import RetryOn
-from timeball.client.messages import After, At, Debounce, Every, Retry
+from timeball.client.messages import (
+    NAME_RULE,
+    QUEUE_NAME,
+    After,
+    At,
+    Cron,
+    CronRule,
+    Debounce,
+    Every,
+    NewJob,
+    Retry,
+    Union,
+)
 from timeball.client.messages.durations import either, with_ms_names
-from timeball.client.messages.validation import suggestion
+from timeball.client.messages.validation import suggestion, validated
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.workflows.steps import record_aliases
@@ -70,6 +83,7 @@ class TaskKeywords(RunSettings, TaskOptions, total=False):
     """The arguments of `@task`, besides the task's names."""
 
 
+_CHECKED_ELSEWHERE = ("schedule", "limits", "batch", "request_id")
 CALL_ONLY = ("delay", "run_at", "headers")
 DECORATOR_ONLY = ("name", "aliases", *RunSettings.__annotations__)
 """The arguments of `@task` that `with_options` cannot change."""
@@ -103,7 +117,7 @@ def checked_options(
     allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
-    warn_if_seconds(options.get("schedule"), task)
+    check_interval(options.get("schedule"), task)
     return _with_pin({**options, **fields}, app, task)
 
 
@@ -138,19 +152,32 @@ def check_schedule(schedule: object, task: str) -> None:
         )
 
 
-def warn_if_seconds(schedule: object, task: str) -> None:
+def check_interval(schedule: object, task: str) -> None:
     """Warn of `Every(3600)` and `After(60)`, where nothing names the unit."""
     if not isinstance(schedule, Every | After):
         return
     number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
-    if isinstance(number, int | float) and number in LIKELY_SECONDS:
-        kind = type(schedule).__name__
-        warn_of_mistake(
-            f"task {task!r}: {kind}({number}) means {number / 1_000:g} s, because numbers are "
-            f"milliseconds; write {kind}(timedelta(seconds={number})), or "
-            f"timedelta(milliseconds={number}) if you mean that",
-            category=ScheduleWarning,
-        )
+    if not isinstance(number, timedelta):
+        warn_if_seconds(number, f"task {task!r}: {type(schedule).__name__}({number})")
+
+
+def warn_if_refused(options: Mapping[str, Any], task: str) -> None:
+    """Warn of a value that the cluster refuses. It is no error: `with_options` may replace it."""
+    if isinstance(queue := options.get("queue"), str) and not re.match(QUEUE_NAME, queue):
+        warn_of_mistake(f"task {task!r}: the name of a queue must be {NAME_RULE}, got {queue!r}")
+    for name in sorted(options.keys() - _CHECKED_ELSEWHERE):
+        try:
+            if options[name] is not None:
+                validated(normalized(NewJob(**{name: options[name]})), f"task {task!r}")
+        except (ValueError, InvalidRequest) as error:
+            hint = " (9 runs first)" if name == "priority" else ""
+            warn_of_mistake(f"{error}{hint}; the cluster will refuse this task's jobs")
+
+
+def cron_zone(schedule: object) -> str | tzinfo:
+    """Return the time zone of a schedule's first cron rule; "" if it has none."""
+    rules: Sequence[object] = schedule.schedules if isinstance(schedule, Union) else [schedule]
+    return next((rule.time_zone for rule in rules if isinstance(rule, Cron | CronRule)), "")
 
 
 def check_debounce(debounce: object, signature: inspect.Signature, task: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -23,9 +23,9 @@ from msgspec.structs import astuple
 from timeball.client.api import facts
 from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
+from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
-from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
@@ -247,6 +247,12 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         changed: PauseChanged = await self._call(method, **options)
         return changed.status != "finished"
 
+    async def _move(self, method: str, **when: Any) -> bool:
+        try:
+            return bool(await self._call(method, **when))
+        except RowRefused:
+            return False
+
     async def _continue(self, **options: str | None) -> Self:
         client, execution_id = await self._locate()
         created = await invoke(client, "continue_execution", execution_id, **options)
@@ -263,9 +269,6 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     async def _send(self, **message: Any) -> MessageSent:
         sent: MessageSent = await self._call("send_message", **message)
         return sent
-
-
-explain_attributes(_BoundJob, "job", JOB_ATTRIBUTES)
 
 
 class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
@@ -359,6 +362,20 @@ class SyncTaskJob(_BoundJob, SyncAsking, Generic[T_co], frozen=True):
         """
         return run_sync(self._cancel(force))
 
+    def reschedule(self, *, run_at: datetime | None = None, delay: timedelta | None = None) -> bool:
+        """Move the job to `run_at`, or to `delay` from now; see `Client.reschedule`.
+
+        Return False if it is running or has ended.
+        """
+        return run_sync(self._move("reschedule", run_at=run_at, delay=delay))
+
+    def run_now(self) -> bool:
+        """End the job's delay, snooze or wait for a retry; see `Client.run_now`.
+
+        Return False if it is running or has ended.
+        """
+        return run_sync(self._move("run_now"))
+
     def continue_from(self, checkpoint: str | None = None, *, version: str | None = None) -> Self:
         """Continue this ended job as a new one, from its end or from a checkpoint that runs again.
 
@@ -451,6 +468,16 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         """Like `SyncTaskJob.cancel`."""
         return await self._cancel(force)
 
+    async def reschedule(
+        self, *, run_at: datetime | None = None, delay: timedelta | None = None
+    ) -> bool:
+        """Like `SyncTaskJob.reschedule`."""
+        return await self._move("reschedule", run_at=run_at, delay=delay)
+
+    async def run_now(self) -> bool:
+        """Like `SyncTaskJob.run_now`."""
+        return await self._move("run_now")
+
     async def continue_from(
         self, checkpoint: str | None = None, *, version: str | None = None
     ) -> Self:
@@ -474,6 +501,9 @@ class TaskJob(_BoundJob, Asking, Generic[T_co], frozen=True):
         )
 
 
+explain_mistakes(SyncTaskJob, TaskJob)
+
+
 async def find_job(task: Any, given: str, blocking: bool) -> Any:
     """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
     with suppress(NotFound):
@@ -481,7 +511,7 @@ async def find_job(task: Any, given: str, blocking: bool) -> Any:
         name, queue = await _owner(client, given)
         if name in (task.name, *task.aliases) and queue == task.queue:
             created = JobCreated("created", job_id_of(given), given)
-            return bind(client, partial(task._result, client), created)
+            return bind(client, partial(task._result, client), lambda: False, created)
     raise NotFound(
         f"task {task.name!r} has no job {clip(given, 80)!r} in queue {task.queue!r}, or it is no "
         "longer retained"
@@ -500,13 +530,21 @@ async def _owner(client: Client | SyncClient, given: str) -> tuple[object, str]:
     return payload.get("task") if isinstance(payload, dict) else None, execution.queue
 
 
-def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
+def bind(
+    client: Client | SyncClient,
+    read: Callable[..., Any],
+    status_may_differ: Callable[[], bool],
+    created: Any,
+) -> Any:
     """Give a `JobCreated`, or each in a list, the methods of a handle. Keep a test double."""
     if isinstance(created, list):
-        return [bind(client, read, each) for each in created]
+        return list(map(partial(bind, client, read, lambda: True), created))  # any may be refused
     if not isinstance(created, JobCreated):
         return created
-    return (TaskJob if isinstance(client, Client) else SyncTaskJob).of(created, read, client)
+    kind = TaskJob if isinstance(client, Client) else SyncTaskJob
+    job = kind.of(created, read, client)
+    vars(job)["status_may_differ"] = status_may_differ
+    return job
 
 
 if TYPE_CHECKING:

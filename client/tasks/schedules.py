@@ -34,7 +34,7 @@ from timeball.client.runtime import django_project
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.declared_job import DECLARABLE, name_of, undeclarable, without_pile_up
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.tasks.options import warn_if_seconds
+from timeball.client.tasks.options import check_interval
 
 P = ParamSpec("P")
 
@@ -256,7 +256,7 @@ def _options(
             f"{task.name}: a named schedule is an Every, a Cron or a Union, got {schedule!r}; to "
             "run the task once, use with_options(schedule=...).enqueue(...)"
         )
-    warn_if_seconds(schedule, task.name)
+    check_interval(schedule, task.name)
     if extra := undeclarable(task.options):
         raise TypeError(
             f"{task.name}: {extra} does not apply to a schedule; use with_options({extra}=None)"

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api.client import Client
+from timeball.client.api.handle_checks import explain_mistakes, refuse_await
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
@@ -193,6 +194,9 @@ class WorkflowRun(_Run, Generic[T_co]):
         )
 
 
+explain_mistakes(SyncWorkflowRun, WorkflowRun)
+
+
 class Workflow(Generic[T_co]):
     """A graph of steps: those given, and all that they wait for. It can be submitted many times.
 
@@ -242,6 +246,7 @@ class Workflow(Generic[T_co]):
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
+        refuse_await("enqueue")
         client = destination.enqueuing_sync_client(self._connection, self._app)
         return self.submit(client, idempotency_key=idempotency_key)
 
@@ -260,6 +265,7 @@ class Workflow(Generic[T_co]):
             NotFound: There is no such run, it is no longer retained, or it is another workflow's.
             ValueError: This workflow has no name.
         """
+        refuse_await("job")
         client = run_sync(self._find(workflow_id, blocking=True))
         return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
 
@@ -315,7 +321,9 @@ class Workflow(Generic[T_co]):
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
-            return kind(created.workflow_id, created.status, partial(self.result, client), client)
+            handle = kind(created.workflow_id, created.status, partial(self.result, client), client)
+            vars(handle)["status_may_differ"] = partial(bool, idempotency_key)
+            return handle
 
         def create(steps: dict[str, NewStep]) -> Any:
             return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from timeball.client.definitions.celery_names import JOB_ATTRIBUTES, TASK_ATTRIBUTES
+from timeball.client.messages.hints import APP_ATTRIBUTES, JOB_ATTRIBUTES, TASK_ATTRIBUTES
 
 CLIENT = "timeball.client"
 MESSAGES = "timeball.client.messages"
@@ -152,7 +152,7 @@ INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX INBOX_FULL ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     f"{CLIENT}.middleware": "Given Made around_create_many chain",
-    "App": "create_middleware include middleware module",
+    "App": " ".join(["create_middleware include middleware module", *APP_ATTRIBUTES]),
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
@@ -169,6 +169,7 @@ INTERNAL = {
     "Task": " ".join(["arguments declared_options handling", *TASK_ATTRIBUTES]),
     "TaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
     "VirtualCluster": "way",
+    **dict.fromkeys(["WorkflowRun", "SyncWorkflowRun"], " ".join(JOB_ATTRIBUTES)),
 }
 """For each module or class, the released names that only Timeball itself should use."""
 

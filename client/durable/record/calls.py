@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from timeball.client.definitions.likely_seconds import warn_if_seconds
 from timeball.client.definitions.times import Duration, duration_ms, instant
 from timeball.client.durable.errors import (
     CheckpointError,
@@ -37,7 +38,7 @@ from timeball.client.durable.record.checkpoint_values import (
 )
 from timeball.client.durable.record.handles import has_handles, with_handles, without_handles
 from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
-from timeball.client.handlers.durable_methods import StreamNames, warn_if_meant_as_seconds
+from timeball.client.handlers.durable_methods import StreamNames
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
 from timeball.client.hooks.registry import call_blocking
@@ -53,7 +54,6 @@ from timeball.client.messages import (
 )
 from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SKIP
 from timeball.client.runtime import django_project
-from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import (
@@ -73,8 +73,6 @@ Fields = dict[str, Any]
 """The fields of a `CheckpointWrite` that depend on its kind."""
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_PROBABLY_SECONDS = 60
-"""A float below this is what one would pass to `asyncio.sleep`."""
 _MAX_THREADS = 1_000
 _is_stream_name = re.compile(STREAM_NAME).fullmatch
 
@@ -253,6 +251,8 @@ class ReceiveCall(DurableCall):
     def __init__(self, name: str, annotation: Any, timeout_ms: Duration | None) -> None:
         super().__init__(name)
         self._type = _checked(value_type, annotation, f"receive {name!r}")
+        if isinstance(timeout_ms, float):
+            warn_if_seconds(timeout_ms, f"timeout_ms: {timeout_ms}")
         self._timeout_ms = None if timeout_ms is None else _delay_ms(timeout_ms, "timeout_ms")
 
     def poll(self) -> Fields:
@@ -394,7 +394,7 @@ def _end_of(duration: Duration | datetime, field: str, what: str) -> Fields:
         instant(duration, what)  # refuses a naive one
         return {"until_ms": max(duration_ms(duration - _EPOCH, what), 0)}
     delay_ms = _delay_ms(duration, what)
-    warn_if_meant_as_seconds(duration, what)
+    warn_if_seconds(duration, f"{what}: {duration}")
     return {field: delay_ms}
 
 
@@ -402,9 +402,6 @@ def _delay_ms(duration: Duration, field: str) -> int:
     """A negative duration, such as the time until a deadline that has passed, is over at once."""
     if (delay_ms := duration_ms(duration, field)) > MAX_DELAY_MS:
         raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
-    if isinstance(duration, float) and 0 < duration < _PROBABLY_SECONDS:
-        message = f"{field}: a number means milliseconds; for seconds, pass a timedelta"
-        warn_of_mistake(message)
     return max(delay_ms, 0)
 
 

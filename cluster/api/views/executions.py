@@ -41,7 +41,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.bounds import ATTEMPTS_KEPT
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.definitions import AttemptError, Cron
 from timeball.cluster.wire.ids import (
     api_names,
     encode_execution_id,
@@ -195,9 +195,20 @@ def deliveries(
             None if table is None else delivered_table(execution, form, now_ms(), caller),
             batch,
             0 if batch is None else _batch_group(execution, groups),
+            "" if execution.job.recurrence is None else time_zone_of(execution),
         )
         rendered.append(delivery)
     return rendered
+
+
+def time_zone_of(execution: Execution) -> str:
+    """Return the field `time_zone` of a delivery."""
+    timetable = execution.job.timetable
+    if timetable is not None:
+        for rule in timetable.rules:
+            if isinstance(rule, Cron):
+                return rule.time_zone
+    return ""
 
 
 def _batch_group(execution: Execution, groups: dict[object, int]) -> int:

@@ -67,4 +67,12 @@ RULES = (
         "False",
         ["test_http_cancel_with_the_id_of_a_run_does_not_end_its_schedule"],
     ),
+    Mutant(
+        "job-moved-past-its-expiry",
+        "A job is not moved to a time at which it would be skipped.",
+        "client/api/rescheduling.py::RescheduleCalls.reschedule",
+        "if waiting.expires_at:",
+        "if False:",
+        ["test_job_is_not_moved_past_its_expiry"],
+    ),
 )

@@ -26,6 +26,8 @@ UNCHECKED = {
     "purge_matching",
     "replay",
     "replay_matching",
+    "reschedule",
+    "run_now",
 }
 """These begin with a file, the object store or a lookup, and not with their own endpoint."""
 ARGUMENTS = {

@@ -55,6 +55,15 @@ def test_job_is_paused_and_resumed_by_its_stored_id(shop):
     assert (job.resume(), job.state()) == (True, "scheduled")
 
 
+def test_job_is_moved_by_its_stored_id(shop):
+    job = shop.send.job(shop.commit(1).id)
+    assert job.reschedule(delay=timedelta(days=1))
+    assert [each.due for each in shop.cluster.client().executions()] == [False]
+    assert job.run_now()
+    assert [each.due for each in shop.cluster.client().executions()] == [True]
+    assert not shop.commit(1, queue="unserved").run_now()
+
+
 def test_id_is_not_found_after_a_rollback(shop):
     job = shop.send.using(shop.connection).enqueue(1)
     shop.connection.rollback()

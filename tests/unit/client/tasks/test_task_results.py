@@ -119,6 +119,7 @@ async def test_a_wrong_return_annotation_fails_only_the_typed_result(annotation,
         assert (await client.execution(job.execution_id)).result == "seven"
 
 
+@pytest.mark.filterwarnings("ignore:a handle's status")
 async def test_job_handle_still_behaves_like_job_created():
     async with VirtualCluster() as cluster:
         job = await asyncio.create_task(divide.submit(cluster.client(), 1, 1))

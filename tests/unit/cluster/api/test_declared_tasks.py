@@ -195,7 +195,9 @@ async def test_what_only_python_can_compute_is_never_dropped_silently():
     app = App("shop")
     charge = charge_task(app, limits=[Limit("tokens").cost(lambda card: len(card))])
     app.before_enqueue(lambda _: None)
-    nodes = await declared(charge, app.task(name="odd", priority=12)(charge.function))
+    with pytest.warns(UserWarning, match="priority"):
+        odd = app.task(name="odd", priority=12)(charge.function)
+    nodes = await declared(charge, odd)
     refused = await call(nodes)
     assert (refused.status, "computes" in refused.body["detail"]) == (400, True)
     stated = {"args": ARGS, "limits": [{"name": "tokens", "cost": 9}]}

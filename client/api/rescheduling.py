@@ -1,0 +1,135 @@
+"""Client methods that move a waiting job to another time.
+
+They never create a job, so it cannot run twice: the cluster refuses a move once a worker has it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime, timedelta
+
+from timeball.client.api import facts
+from timeball.client.api.bulk import BulkCalls
+from timeball.client.api.timetables import TimetableCalls
+from timeball.client.definitions.times import instant
+from timeball.client.errors import Conflict, NotFound, PermissionDenied
+from timeball.client.messages import After, At, ExecutionView
+from timeball.client.messages.durations import either
+
+_NOW = timedelta(0)
+_MILLISECOND = timedelta(milliseconds=1)
+
+
+class RescheduleCalls(BulkCalls, TimetableCalls):
+    """`reschedule` and `run_now` of `Client`."""
+
+    @facts.changes(of_handle=True)
+    async def reschedule(
+        self, job_id: str, *, run_at: datetime | None = None, delay: timedelta | None = None
+    ) -> bool:
+        """Move a one-time job that has not started. Return False if it is running or has ended.
+
+        Its `deadline` and `expires_after` count from the new time. A paused job stays paused.
+
+        Args:
+            job_id: The id of the job or of its execution. Both stay valid.
+            run_at: The new time. If that is past, the job is due now.
+            delay: The same, counted from now.
+
+        Raises:
+            Conflict: It waits for a retry, is suspended, recurs, or would expire before that time.
+        """
+        when = either("delay", delay, run_at, "run_at")
+        if when is None or not isinstance(run_at, datetime | None):
+            raise TypeError("pass delay=timedelta(...), or run_at= a datetime with a time zone")
+        if run_at is not None:
+            instant(run_at, "run_at")  # refuses a naive one
+        if (waiting := await self._waiting(job_id)) is None:
+            return False
+        if waiting.expires_at:
+            when = await self._before_expiry(waiting, when)
+        if await self._set_time(waiting, when):
+            return True
+        if await self._waiting(job_id) is None:
+            return False
+        raise Conflict(
+            f"job {job_id} has already started, so it cannot get a new time: run_now() ends its "
+            "wait for a retry, and pause() holds it"
+        )
+
+    @facts.changes(of_handle=True)
+    async def run_now(self, job_id: str) -> bool:
+        """End a job's delay, snooze or wait for a retry. Return False if it runs or has ended.
+
+        Limits and concurrency keys still apply. A job that is already due keeps its place.
+
+        Raises:
+            Conflict: It is paused, recurs, or waits for a sleep, a message or a child.
+            PermissionDenied: It has started before, and the API key lacks the role `operate`.
+        """
+        if (waiting := await self._waiting(job_id)) is None:
+            return False
+        if waiting.paused:
+            raise Conflict(f"job {job_id} is paused: call resume() first")
+        if waiting.due or (not waiting.attempts and await self._set_time(waiting, _NOW)):
+            return True
+        return await self._waiting(job_id) is not None and await self._end_backoff(waiting.job_id)
+
+    async def _waiting(self, job_id: str) -> ExecutionView | None:
+        """Return a one-time job's execution, unless it is running or has ended."""
+        execution = await self.execution(job_id, consistency="strong")
+        if execution.origin:
+            raise Conflict(
+                f"{job_id} is one run of a recurring job: change its schedule, or add a run with "
+                f"trigger_job({execution.job_id!r})"
+            )
+        return execution if execution.state in ("scheduled", "retry") else None
+
+    async def _before_expiry(
+        self, waiting: ExecutionView, when: datetime | timedelta
+    ) -> datetime | timedelta:
+        """Return a time at which the cluster does not skip the job as expired. Raises Conflict."""
+        [soon] = (await self.preview_schedule(After(_MILLISECOND))).fires
+        now = datetime.fromisoformat(soon.nominal_at)  # on the cluster's clock
+        due = now + when if isinstance(when, timedelta) else when
+        expires_at = (await self.job(waiting.job_id, show_sensitive=False)).expires_at
+        if expires_at and due >= datetime.fromisoformat(expires_at):
+            raise Conflict(
+                f"job {waiting.job_id} expires at {expires_at}, so it would never run: choose an "
+                "earlier time, or first call update_job(expires_at=...)"
+            )
+        return when if due > now else _NOW
+
+    async def _set_time(self, waiting: ExecutionView, when: datetime | timedelta) -> bool:
+        """Change the job's schedule. Return False if it has started or ended."""
+        job_id = waiting.job_id
+        schedule = After(max(when, _NOW)) if isinstance(when, timedelta) else At(when)
+        try:
+            changed = await self.update_job(job_id, schedule=schedule)
+        except (Conflict, NotFound):
+            return False
+        if changed.status == "unchanged" and waiting.due_at != waiting.nominal_at:
+            # A debounce has moved only the due time, which follows a change of the nominal time.
+            other = datetime.fromisoformat(waiting.nominal_at) + _MILLISECOND
+            with suppress(Conflict):
+                await self.update_job(job_id, schedule=At(other))
+                await self.update_job(job_id, schedule=schedule)
+        return True
+
+    async def _end_backoff(self, job_id: str) -> bool:
+        """Make a job due that has started before. Only a bulk action can do that."""
+        try:
+            started = await self.start_bulk("run_now", job=job_id)
+        except PermissionDenied as error:
+            error.add_note(f"Job {job_id} has already started, so run_now needs that role.")
+            raise
+        action = await self.wait_for_bulk(started.bulk_id)
+        if action.changed:
+            return True
+        if (waiting := await self._waiting(job_id)) is None or waiting.due:
+            return waiting is not None
+        if waiting.waiting_for:
+            why = "It is suspended: call end_sleep(), or send the message that it waits for."
+        else:
+            why = " ".join(each.detail for each in action.left_alone) or action.detail
+        raise Conflict(f"job {job_id} cannot run now. {why}")

@@ -1,0 +1,166 @@
+"""A call that is probably a mistake still works, and warns once at the user's line."""
+
+import asyncio
+import copy
+import warnings
+from contextlib import contextmanager
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+
+from timeball import (
+    App,
+    Every,
+    Retry,
+    RetryLater,
+    Snooze,
+    UsageWarning,
+    Workflow,
+    current_execution,
+    task,
+)
+from timeball.client import SyncTaskJob, TaskJob, Worker
+from timeball.client.runtime import mistakes
+
+HOUR = timedelta(hours=1)
+
+
+def greet(to: str = "ann") -> str:
+    return f"hello {to}"
+
+
+send = task(greet)
+
+
+@contextmanager
+def warns_once(text):
+    with pytest.warns(UsageWarning, match=text) as caught:
+        yield
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_direct_call_of_a_task_with_options_warns_once_and_runs():
+    with warns_once(r"\.enqueue\("):
+        for _ in range(3):
+            assert send.with_options(delay=HOUR)("bob") == "hello bob"
+            with warnings.catch_warnings():  # makes Python forget what it has shown
+                assert send() == "hello ann"
+
+
+def test_direct_call_of_a_batch_task_with_options_warns():
+    @App("shop").batch(size=5)
+    def echo(items: list[int]) -> list[int]:
+        return items
+
+    with warns_once(r"\.enqueue\("):
+        assert echo.with_options(delay=HOUR)([1]) == echo([1])
+
+
+@pytest.mark.parametrize(
+    "source", [send, Workflow(send.step(), name="w")], ids=["task", "workflow"]
+)
+def test_status_points_to_state(source, timeball_immediate):
+    job = source.enqueue()
+    for handle in (job, source.job(job.id)):
+        assert "created" in repr(handle)
+        with warns_once(r"state\(\)"):
+            assert handle.status == "created"
+    with warns_once(r"state\(\)"):
+        assert job.state != "SUCCESS"
+    assert job.state() == "succeeded"
+
+
+async def test_handles_can_still_be_mocked():
+    blocking, awaited = (mock.create_autospec(x, instance=True) for x in (SyncTaskJob, TaskJob))
+    blocking.state.return_value = awaited.state.return_value = "dead"
+    assert blocking.state() == await awaited.state() == "dead"
+
+
+def test_status_that_can_differ_warns_only_if_it_is_polled(timeball_recording):
+    once = send.with_options(idempotency_key="k")
+    jobs = [once.enqueue(), once.enqueue(), *send.enqueue_many([()])]
+    assert [job.status for job in jobs] == ["created", "duplicate", "created"]
+    with warns_once(r"state\(\)"):
+        assert {jobs[0].status for _ in range(20)} == {"created"}
+
+
+@pytest.mark.filterwarnings("error")
+async def test_blocking_wait_in_an_async_view_warns_once(timeball_immediate):
+    with warns_once("blocks the event loop.*aenqueue"):
+        for _ in range(3):
+            assert send.enqueue().result() == "hello ann"
+    with warns_once("blocks the event loop"):
+        Workflow(send.step()).enqueue().result(wait=HOUR)
+    assert send.enqueue().result(wait=timedelta(0)) == "hello ann"
+    assert await asyncio.to_thread(send.enqueue().result) == "hello ann"
+
+
+@pytest.mark.parametrize("kind", [RetryLater, Snooze])
+@pytest.mark.parametrize("number", [0.5, 5, 30, 60, 3_600])
+def test_delay_that_looks_like_seconds_warns(kind, number):
+    with warns_once(rf"timedelta\(seconds={number}\)"):
+        kind(number)
+
+
+def test_short_interval_that_looks_like_seconds_warns():
+    with warns_once(r"timedelta\(seconds=30\)"):
+        task(schedule=Every(30))(greet)
+
+
+@pytest.mark.filterwarnings("error")
+def test_delay_whose_unit_is_clear_does_not_warn():
+    assert RetryLater(after_ms=60).after_ms == copy.copy(Snooze(delay_ms=60)).delay_ms == 60
+    assert [RetryLater(each).after_ms for each in (0, 250, 5_000)] == [0, 250, 5_000]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"priority": 10}, "priority.*9 runs first"),
+        ({"priority": "high"}, "priority.*9 runs first"),
+        ({"queue": "my queue"}, "queue"),
+        ({"retry": Retry(max_attempts=0)}, "retry.max_attempts"),
+        ({"timeout": timedelta(0)}, "timeout"),
+    ],
+)
+def test_value_that_the_cluster_would_refuse_warns_at_the_decorator(options, text):
+    with warns_once(text):
+        App("shop").task(**options)(greet)
+
+
+def test_delay_that_becomes_a_keyword_argument_warns(timeball_immediate):
+    @task
+    def echo(**values: int) -> dict[str, int]:
+        return values
+
+    with warns_once(r"with_options\(delay="):
+        assert echo.enqueue(countdown=5).result() == {"countdown": 5}
+
+
+@task
+def waits_for_its_own_queue() -> str:
+    current_execution().warn("the task's own warning is no mistake")
+    return send.enqueue().result()
+
+
+def test_fixture_issues_the_warnings_of_an_execution(timeball_immediate):
+    with warns_once("holds a slot"):
+        waits_for_its_own_queue.enqueue()
+
+
+def test_error_filter_fails_the_test_but_not_the_job(timeball_immediate):
+    with pytest.raises(UsageWarning, match="holds a slot"), mistakes.reporting_to_test():
+        result = waits_for_its_own_queue.enqueue().result()
+    assert result == "hello ann"
+
+
+async def test_error_filter_fails_the_test_although_a_worker_retries_the_job(timeball_cluster):
+    @task
+    async def impatient() -> None:
+        if current_execution().attempt == 1:
+            raise RetryLater(60)
+
+    async with Worker(timeball_cluster.client(), tasks=[impatient]):
+        with pytest.raises(UsageWarning), mistakes.reporting_to_test(has_workers=True):
+            await (await impatient.aenqueue()).result()
