@@ -25,7 +25,7 @@ and so is warned again.
 class UsageWarning(UserWarning, RuntimeWarning):
     """A call is valid, but probably a mistake. It is issued once for each line of your code.
 
-    To fail tests on it, give pytest `-W error::timeball.UsageWarning`.
+    To fail tests on it, give pytest `-W error::timeball.client.UsageWarning`.
     """
 
 

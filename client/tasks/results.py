@@ -542,7 +542,7 @@ def bind(
     if not isinstance(created, JobCreated):
         return created
     kind = TaskJob if isinstance(client, Client) else SyncTaskJob
-    job = kind.of(created, read, client)
+    job: _BoundJob = kind.of(created, read, client)
     vars(job)["status_may_differ"] = status_may_differ
     return job
 

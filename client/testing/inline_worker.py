@@ -102,9 +102,10 @@ class InlineWorker:
         """Send a client's request, and run what it makes due or waits for."""
         if send.headers.get("Prefer", "").startswith("wait="):
             return await self._wait(send, blocking)
-        if send.lane is Lane.POLLS:
+        awaits_bulk = send.path.startswith("/v1/bulk/")  # which makes its changes meanwhile
+        if send.lane is Lane.POLLS and not awaits_bulk:
             raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
-        claim = self._rules.immediate and send.method != "GET" and not _depth.get()
+        claim = self._rules.immediate and (send.method != "GET" or awaits_bulk) and not _depth.get()
         reply, delivery = self._node.step(self._node.send(send, claim))
         await self._run_from(delivery, blocking)
         return reply

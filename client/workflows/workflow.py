@@ -321,7 +321,9 @@ class Workflow(Generic[T_co]):
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
-            handle = kind(created.workflow_id, created.status, partial(self.result, client), client)
+            handle: _Run = kind(
+                created.workflow_id, created.status, partial(self.result, client), client
+            )
             vars(handle)["status_may_differ"] = partial(bool, idempotency_key)
             return handle
 

@@ -14,6 +14,8 @@ from timeball.client import (
     Every,
     NonRetryable,
     NotFound,
+    PermissionDenied,
+    Retry,
     current_execution,
     errors,
     task,
@@ -107,3 +109,18 @@ def test_job_id_is_found_on_a_server_that_does_not_name_its_execution(cluster, m
     monkeypatch.setattr(errors, "from_problem", lambda x: convert(replace(x, replaced_by="")))
     job = nap.enqueue()
     assert cluster.client().execution(job.job_id).execution_id == job.id
+
+
+async def test_submit_key_moves_only_unstarted_jobs_of_its_queues(nodes):
+    admin, hour = nodes.client(), timedelta(hours=1)
+    own = nodes.client(key=await nodes.create_key("web", "submit", queues=["mail"]))
+    other = nodes.client(key=await nodes.create_key("x", "submit", queues=["other"]))
+    job = await own.create(queue="mail", retry=Retry(initial_delay=hour), expires_after_ms=9 * hour)
+    assert await own.reschedule(job.job_id, delay=hour)
+    with pytest.raises(NotFound):
+        await other.run_now(job.execution_id)
+    assert await own.run_now(job.execution_id)
+    await nodes.finish(error="OSError")
+    with pytest.raises(PermissionDenied, match="operate"):
+        await own.run_now(job.execution_id)
+    assert await admin.run_now(job.execution_id)

@@ -9,18 +9,8 @@ from unittest import mock
 
 import pytest
 
-from timeball import (
-    App,
-    Every,
-    Retry,
-    RetryLater,
-    Snooze,
-    UsageWarning,
-    Workflow,
-    current_execution,
-    task,
-)
-from timeball.client import SyncTaskJob, TaskJob, Worker
+from timeball import App, Every, Retry, RetryLater, Snooze, Workflow, current_execution, task
+from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker
 from timeball.client.runtime import mistakes
 
 HOUR = timedelta(hours=1)

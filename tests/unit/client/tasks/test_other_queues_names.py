@@ -169,7 +169,7 @@ async def test_awaited_enqueue_is_refused_before_it_creates_a_job(timeball_recor
     assert not list(timeball_recording.client().jobs())
 
 
-@pytest.mark.filterwarnings("ignore::timeball.UsageWarning")
+@pytest.mark.filterwarnings("ignore::timeball.client.UsageWarning")
 async def test_enqueue_among_the_arguments_of_an_awaited_call_works(timeball_recording):
     async def count(*jobs):
         return len(jobs)

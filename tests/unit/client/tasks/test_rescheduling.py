@@ -177,8 +177,10 @@ def test_blocking_handle_moves_a_job_in_a_recording_cluster(timeball_recording):
 
 
 def test_run_now_runs_the_job_in_an_immediate_cluster(timeball_immediate):
-    assert later.enqueue().run_now()
-    assert len(runs) == 1
+    job = later.enqueue("snooze")
+    for count in (1, 2):
+        assert job.run_now()
+        assert len(runs) == count
 
 
 async def test_task_gets_its_time_in_the_zone_of_its_schedule(timeball_cluster):
