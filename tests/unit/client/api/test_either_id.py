@@ -111,8 +111,10 @@ def test_job_id_is_found_on_a_server_that_does_not_name_its_execution(cluster, m
     assert cluster.client().execution(job.job_id).execution_id == job.id
 
 
-async def test_submit_key_moves_only_unstarted_jobs_of_its_queues(nodes):
-    admin, hour = nodes.client(), timedelta(hours=1)
+@virtual
+async def test_submit_key_moves_only_unstarted_jobs_of_its_queues(history_nodes):  # noqa: F811
+    nodes = history_nodes()
+    admin, hour = await nodes.ready(), timedelta(hours=1)
     own = nodes.client(key=await nodes.create_key("web", "submit", queues=["mail"]))
     other = nodes.client(key=await nodes.create_key("x", "submit", queues=["other"]))
     job = await own.create(queue="mail", retry=Retry(initial_delay=hour), expires_after_ms=9 * hour)

@@ -162,7 +162,7 @@ class InTransaction(TestCase):
     async def test_immediate_in_async_test(self):
         with ImmediateCluster():
             assert [await (await each.aenqueue()).result() for each in TASKS] == [1, 1, 1]
-            assert [each.enqueue().result() for each in TASKS] == [1, 1, 1]
+            assert [each.enqueue().result(wait_ms=0) for each in TASKS] == [1, 1, 1]
             assert (await divide.aget_result((await divide.aenqueue(2)).id)).return_value == 0.5
 
     def test_django_tasks(self):
