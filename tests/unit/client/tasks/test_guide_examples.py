@@ -20,22 +20,6 @@ PRINTED = {
     "tasks": [],
     "jobs": ["importing tea", "importing cake"],
     "queues": [],
-    "requests": [],
-    "durable-tasks": [
-        "charging order 7",
-        *["reminding bob"] * 3,
-        "refunding order 7",
-        "refunding order 8",
-        "booking flight",
-        "cancelling flight",
-    ],
-    "workflows": [
-        "counted",
-        "counting failed",
-        "cleaning up",
-        "NonRetryable: no page nowhere",
-        "welcome, ann@example.com",
-    ],
 }
 LOW_LEVEL = re.compile(r"\b(?:Sync)?Client\b|\bWorker\(|`Worker`|\.submit\b|[a-z]_ms\b")
 
@@ -69,24 +53,12 @@ def test_examples_run_on_a_worker(guide, load, capsys):
     assert sorted(capsys.readouterr().out.splitlines()) == sorted(PRINTED[guide])
 
 
-def test_durable_examples_run_inline(load, capsys):
-    module = load("durable-tasks")
-    with ImmediateCluster(module.app, raise_errors=False, check_replays=True):
-        module.run()
-    assert capsys.readouterr().out.splitlines() == PRINTED["durable-tasks"]
-
-
 def test_transaction_of_the_guide_debits_once(load, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (module := load("transactions")).run()
     with closing(module.connect()) as connection, ImmediateCluster(check_replays=True):
         connection.execute("CREATE TABLE accounts AS SELECT 1 AS id, 500 AS balance")
         assert [module.withdraw.enqueue(1).result() for _ in range(2)] == [400, 300]
-
-
-@pytest.mark.timeball(check_replays=True)
-def test_the_test_of_the_durable_guide_passes(load, timeball_recording):
-    load("durable-tasks").test_an_order_waits_for_approval(timeball_recording)
 
 
 @pytest.mark.timeball(start="2026-03-02T01:00Z")
@@ -102,6 +74,8 @@ def test_schedules_of_the_guide_fire(load, timeball_sync_cluster, capsys):
 
 def test_only_the_advanced_guide_teaches_the_client_and_the_worker():
     names = [*PRINTED, "workers", "schedules", "testing-your-jobs", "hooks", "outbox", "django"]
+    names += ["combining-jobs", "durable-tasks", "messages", "requests", "child-jobs", "clean-up"]
+    names += ["concurrent-steps", "workflows"]
     pages = [
         ROOT / "README.md",
         ROOT / "docs/tutorial.md",
