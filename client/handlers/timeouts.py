@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -59,11 +60,13 @@ def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) 
 
 def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Future[Any] | None]]:
     """Yield the frames of each thread that works for a handler, outermost first."""
-    for innermost in sys._current_frames().values():
+    stacks = sys._current_frames()
+    stacks.pop(threading.get_ident(), None)  # a frame that refers to itself would keep all of them
+    for innermost in stacks.values():
         frames: list[FrameType] = []
         for frame, _ in traceback.walk_stack(innermost):
             module = _module(frame)
-            if module == __name__:  # the caller's own thread
+            if module == __name__:  # that thread is searching too
                 break
             if module in _CALLERS and frame.f_locals.get("context") is context:
                 yield frames[::-1], None

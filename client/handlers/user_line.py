@@ -41,6 +41,7 @@ def _frames(
     thread = HANDLER_THREADS.get(context)
     if thread and (innermost := sys._current_frames().get(thread.ident or 0)):
         yield from (frame for frame, _ in walk_stack(innermost))
+        del innermost  # it may be this frame, and that cycle would keep the values of the handler
 
 
 def _awaiting(coroutine: Any) -> Iterator[FrameType]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -29,6 +30,8 @@ from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.slots import SlotEnvironment, Slots, needs_committed_start
 from timeball.client.worker.transfers import Transfers
 
+_FREE_WAIT_S = 1.0
+"""The limit of `_wait_until_freed`, in case the event loop has stopped."""
 _REPLAY_SHARE = 0.75
 """How much of the time for a clean-up its replay may take to get to the cancellation."""
 
@@ -205,14 +208,24 @@ class HandlerRunner:
             if lease.context.durable is not None:
                 outcome = lease.context.durable.end(outcome)
             now_s = slots.end(lease)
-            # An error keeps the job's values until the loop has reported it.
             successor = None if has_raised else slots.take_successor(now_s, lease)
             if successor is None or needs_committed_start(successor) or successor.runs_in_loop():
                 break
             self._mailbox.put(slots.leave, lease, outcome)
             lease = successor
         self._mailbox.put(self._return_slot, lease, outcome, successor)
-        del outcome  # as in `_call_for_task`
+        if has_raised:
+            del outcome  # as in `_call_for_task`
+            self._wait_until_freed()
+
+    def _wait_until_freed(self) -> None:
+        """Keep this thread from its next job while an error still has the last job's values.
+
+        The allocator keeps memory for each thread, so any overlap would double that for good.
+        """
+        freed = threading.Event()
+        self._mailbox.put(self._loop.call_soon, freed.set)  # after the call of `free_frames`
+        freed.wait(0 if self._closed else _FREE_WAIT_S)
 
     def _return_slot(self, lease: Lease, outcome: Outcome, successor: Lease | None) -> None:
         self._threads.finished()

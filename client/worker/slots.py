@@ -263,7 +263,7 @@ class Slots:
     def report(self, lease: Lease, outcome: Outcome) -> None:
         """Report the outcome of a lease, or of each one that a call still stands for."""
         context = lease.context
-        if context.durable is not None or ERRORS_NOTE in context.notes:
+        if context.is_interrupted or context.durable is not None or ERRORS_NOTE in context.notes:
             self._loop.call_soon(free_frames, context)  # when the runner's frame has ended too
         if isinstance(lease, BatchCall):
             lease.finished, lease.task = True, None

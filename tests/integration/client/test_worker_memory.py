@@ -1,6 +1,7 @@
 """The peak memory of a real worker whose jobs hold 20 MB each. `-s` prints the figures.
 
 `MEMORY_JOBS=1000` runs that many jobs for each ending, half in threads and half in the event loop.
+`MEMORY_SLOTS` sets the concurrency.
 """
 
 import os
@@ -17,7 +18,7 @@ from support.tasks import endings
 from timeball.client import SyncClient
 
 JOBS = int(os.environ.get("MEMORY_JOBS", "16"))
-SIZE, SLOTS = 20_000_000, 2
+SIZE, SLOTS = 20_000_000, int(os.environ.get("MEMORY_SLOTS", "2"))
 STATES = {
     "success": "succeeded",
     "error": "retry",

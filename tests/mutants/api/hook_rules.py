@@ -6,6 +6,14 @@ RUN_HOOKS = "client/handlers/run_hooks.py"
 
 RULES = (
     Mutant(
+        "timeout-keeps-the-jobs-frames",
+        "Reading the stack of a job at its timeout does not keep its values.",
+        "client/handlers/timeouts.py::_threads_of",
+        "stacks.pop(threading.get_ident(), None)",
+        "pass",
+        ["test_a_thread_that_returns_after_its_timeout_is_freed"],
+    ),
+    Mutant(
         "around-hook-suppresses-the-error",
         "A job whose task has raised fails, whatever its `around_run` hook catches.",
         "client/hooks/around.py::_Block.__exit__",

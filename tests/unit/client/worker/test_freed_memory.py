@@ -10,7 +10,8 @@ from contextlib import suppress
 import pytest
 
 from support.tasks import endings
-from timeball.client import Worker, task
+from timeball.client import Retry, Worker, current_execution, task
+from timeball.client.handlers.timeouts import time_out
 from timeball.client.testing import VirtualCluster
 
 ENDINGS = ["success", "error", "kept error", "retry", "snooze", "suspension"]
@@ -129,3 +130,28 @@ async def test_a_coroutine_that_shares_a_jobs_error_goes_on(cluster):
     async with Worker(cluster.client(), tasks=[query]):
         await query.submit(cluster.client())
         assert await background == "reconnected"
+
+
+@pytest.mark.parametrize("catches", [False, True])
+async def test_a_thread_that_returns_after_its_timeout_is_freed(cluster, catches):
+    started, loop = asyncio.Event(), asyncio.get_running_loop()
+    runs = []
+
+    @task
+    def export():
+        held, run = endings.Held(1), current_execution()
+        runs.append(run)
+        loop.call_soon_threadsafe(started.set)
+        run.interrupted.wait_in_thread()
+        if catches:
+            with suppress(Exception):
+                run.raise_if_cancelled()
+        return len(held.data)
+
+    endings.ALIVE.clear()
+    async with Worker(cluster.client(), tasks=[export]):
+        await export.with_options(retry=Retry(max_attempts=1)).submit(cluster.client())
+        await started.wait()
+        time_out(runs[0], None, "too slow")  # virtual time stands while a thread runs
+        await cluster.advance(seconds=1)
+        assert is_freed()
