@@ -165,10 +165,10 @@ class Mailbox:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._wake = partial(post, loop, self._drain)
-        self._calls: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
+        self._calls: deque[tuple[Callable[..., object], tuple[object, ...]]] = deque()
         self._woken = False
 
-    def put(self, callback: Callable[..., None], *arguments: object) -> None:
+    def put(self, callback: Callable[..., object], *arguments: object) -> None:
         """Have the loop make this call; from any thread."""
         self._calls.append((callback, arguments))
         if not self._woken:
