@@ -13,12 +13,12 @@ import traceback
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextvars import Context
+from functools import partial
 from types import FrameType
 from typing import Any
 
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.threads import PoolWork
 
 _MAX_FRAMES = 30
 _CALLERS = ("timeball.client.handlers.executors", "timeball.client.worker.runner")
@@ -85,9 +85,11 @@ def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Fu
 def _variables_of(item: object) -> Context:
     """Return the context variables of an executor's work item that `asyncio.to_thread` made."""
     function: Any = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # since 3.14
-    if isinstance(_owner_of(function), PoolWork):
-        function = function.args[0]
-    return owner if isinstance(owner := _owner_of(function), Context) else Context()
+    while not isinstance(owner := _owner_of(function), Context):
+        if not (isinstance(function, partial) and function.args):
+            return Context()
+        function = function.args[0]  # `PoolWork` and virtual time each wrap the call
+    return owner
 
 
 def _owner_of(function: object) -> object:
