@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from types import SimpleNamespace
 
 import psycopg
 import pytest
 
+from support import samples
+from support.building import ROOT
 from timeball.client.fencing import StaleToken, postgres
 
 
@@ -299,20 +298,12 @@ def test_earlier_writes_of_an_open_transaction_commit_or_roll_back_with_the_bloc
     assert notes(store) == ["kept", "new"]
 
 
-@pytest.fixture
-def guide() -> str:
-    return (Path(__file__).resolve().parents[3] / "docs/guides/idempotent-handlers.md").read_text(
-        "utf-8"
-    )
-
-
-async def test_the_postgres_example_of_the_guide_runs(store, database, guide) -> None:
-    [example] = re.findall(r"```python\n(import psycopg.*?)```", guide, re.S)
+async def test_the_postgres_example_of_the_guide_runs(store, database) -> None:
     names = {}
-    exec(example, names)
-    store.execute("CREATE TABLE reports (text text)")
+    exec(samples.files_of(ROOT / "docs/guides/idempotent-handlers.md")["postgres_store.py"], names)
+    store.execute("CREATE TABLE reports AS SELECT '' AS text")
     store.commit()
-    await names["save"](database, SimpleNamespace(token=9), "new")
+    await names["save_report"](database, 9, "new")
     with pytest.raises(StaleToken):
-        await names["save"](database, SimpleNamespace(token=5), "zombie")
+        await names["save_report"](database, 5, "zombie")
     assert store.execute("SELECT text FROM reports").fetchall() == [("new",)]
