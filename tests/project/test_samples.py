@@ -16,6 +16,8 @@ PAGES = {
     if samples.LABEL.search(page.read_text("utf-8")) or page.name == "tutorial.md"
 }
 WITH_SERVICES = {
+    "docs/guides/django.md": "tests/integration/apps/test_web_guide.py",
+    "docs/guides/hooks.md": "tests/integration/apps/test_web_guide.py",
     "docs/tutorial.md": "tests/integration/apps/test_tutorial.py",
 }
 """Pages whose samples need a service or real processes, and the test file that runs them."""

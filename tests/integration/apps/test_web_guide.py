@@ -1,12 +1,34 @@
-"""The files of the guide to Flask and FastAPI, and a lifespan in a real worker."""
+"""The files of the guides to Django and hooks, and a lifespan in a real worker."""
 
 import re
+import subprocess
 import sys
 from pathlib import Path
 
+import django
+
+from support import samples
 from support.building import ROOT
 
-GUIDE = (ROOT / "docs/guides/flask-and-fastapi.md").read_text("utf-8")
+PLACE_ORDER = """
+from django.core.management import call_command
+from django.test import Client
+from shop.tasks import ask_for_review
+from timeball.testing import ImmediateCluster
+
+call_command("makemigrations", "shop")
+call_command("migrate")
+with ImmediateCluster():
+    Client(headers={"host": "localhost"}).post("/orders", {"email": "ann@example.com"})
+    ask_for_review.enqueue("ann@example.com")
+"""
+# By default, Sentry imports every installed library that it supports, which takes many seconds.
+RUN_PAGE_WITH_SENTRY = """
+import functools, runpy, sentry_sdk, sys
+
+sentry_sdk.init = functools.partial(sentry_sdk.init, dsn="", auto_enabling_integrations=False)
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
 LIFESPAN = """
 import asyncio, contextlib, anyio, fastapi, timeball
 
@@ -41,12 +63,27 @@ async def work():
 """
 
 
-def test_the_files_of_the_guide_pass_its_tests(start, tmp_path):
-    for name, code in re.findall(r"```python\n# (\S+)\n(.*?)```", GUIDE, re.DOTALL):
-        (tmp_path / name).write_text(code)
-    tests = start(sys.executable, "-m", "pytest", "-q")
-    assert tests.wait(100) == 0, tests.log.read_text()
-    assert "2 passed" in tests.log.read_text()
+def output_of_python(*arguments, cwd):
+    command = [sys.executable, "-Werror::UserWarning", *arguments]
+    return subprocess.check_output(command, cwd=cwd, text=True, timeout=100)
+
+
+def test_the_project_of_the_django_guide_sends_its_mails(tmp_path):
+    files = samples.files_of(ROOT / "docs/guides/django.md")
+    if django.VERSION < (6,):  # as the guide says
+        files["mysite/settings.py"] += 'INSTALLED_APPS += ["django_tasks"]'
+        files["shop/tasks.py"] = files["shop/tasks.py"].replace("django.tasks", "django_tasks")
+    samples.save(files, tmp_path)
+    shell = ("-m", "django", "shell", "--settings=mysite.settings", "--pythonpath=.")
+    output = output_of_python(*shell, "-c", PLACE_ORDER, cwd=tmp_path)
+    assert re.findall(r"Subject: (.*)", output) == ["Thank you", "How was it?"]
+
+
+def test_the_hooks_of_the_guide_run(tmp_path):
+    page = ROOT / "docs/guides/hooks.md"
+    output = output_of_python("-c", RUN_PAGE_WITH_SENTRY, samples.__file__, page, cwd=tmp_path)
+    assert "order 7 is unpaid: the card was declined" in output
+    assert "the task took" in output
 
 
 def test_a_worker_runs_its_jobs_inside_the_lifespan(start, tmp_path):

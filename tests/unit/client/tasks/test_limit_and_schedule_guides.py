@@ -1,0 +1,66 @@
+"""The samples of the guides to limits and schedules that no script on their page calls."""
+
+import sys
+from collections import Counter
+from types import ModuleType
+
+import pytest
+
+from support import samples
+from support.building import ROOT
+from timeball.client import Worker
+from timeball.testing import SyncVirtualCluster
+
+
+@pytest.fixture
+def load(monkeypatch):
+    """Import files of a guide in order, and return their modules."""
+
+    def load(guide, *names):
+        files = samples.files_of(ROOT / f"docs/guides/{guide}.md")
+        for name in names:
+            monkeypatch.setitem(sys.modules, name, ModuleType(name))
+            exec(files[f"{name}.py"], vars(sys.modules[name]))
+        return [sys.modules[name] for name in names]
+
+    return load
+
+
+def test_schedules_of_the_guide_fire(load, capsys):
+    [tasks] = load("schedules", "tasks")
+    with (
+        SyncVirtualCluster(start="2026-03-02T01:00Z") as cluster,
+        cluster.working(lambda x: Worker(x, tasks=tasks.app, lease_ms=120_000, wait_ms=60_000)),
+    ):
+        cluster.advance(hours=7)
+    assert capsys.readouterr().out.splitlines() == ["report for Monday", "digest for eu"]
+
+
+def test_an_upgraded_customer_has_a_new_rate_and_the_same_concurrency(load):
+    tasks, plans = load("limits", "tasks", "plans")
+    with SyncVirtualCluster(tasks=tasks.app) as cluster:
+        cluster.advance()  # the worker declares the limit
+        plans.upgrade("acme")
+        acme = cluster.client().limit("tenant", key="acme")
+    assert (acme.rate_limit.executions, acme.max_concurrency) == (1_000, 5)
+
+
+def test_no_job_dies_of_the_recipe_for_a_429(load):
+    httpx = pytest.importorskip("httpx")
+    tasks, fetching = load("limits", "tasks", "fetching")
+    requests = Counter()
+
+    def partner(_request):
+        requests[second := cluster.now_ms // 1_000] += 1
+        return httpx.Response(429 if requests[second] > 4 else 200, headers={"Retry-After": "1"})
+
+    fetching.http = httpx.AsyncClient(transport=httpx.MockTransport(partner))
+    with (
+        SyncVirtualCluster() as cluster,
+        cluster.working(lambda x: Worker(x, tasks=tasks.app, concurrency=40)),
+    ):
+        cluster.client().set_limit("partner", max_concurrency=40, rate_limit=None)
+        jobs = fetching.fetch.enqueue_many([("http://127.0.0.1/stock",)] * 40)
+        cluster.run_until_idle()
+        assert {job.state() for job in jobs} == {"succeeded"}
+    assert requests.total() > 40
