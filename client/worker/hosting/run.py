@@ -20,6 +20,7 @@ from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.logs import LogFormat
 from timeball.client.tasks import App, Task
+from timeball.client.worker.hosting.allocator import return_large_blocks
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import (
     Source,
@@ -152,6 +153,7 @@ def run_worker(
     probe = Probe() if health else None
     if server is not None:
         server.probe = probe
+    return_large_blocks()
     process = WorkerProcess(parent, timeouts, probe)
     process.reloads = reload
 
