@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -538,6 +539,7 @@ def bind(
 ) -> Any:
     """Give a `JobCreated`, or each in a list, the methods of a handle. Keep a test double."""
     if isinstance(created, list):
+        _log_refusals(created)
         return list(map(partial(bind, client, read, lambda: True), created))  # any may be refused
     if not isinstance(created, JobCreated):
         return created
@@ -545,6 +547,17 @@ def bind(
     job: _BoundJob = kind.of(created, read, client)
     vars(job)["status_may_differ"] = status_may_differ
     return job
+
+
+def _log_refusals(jobs: list[object]) -> None:
+    """A batch returns its refusals instead of raising them, and few callers look at each handle."""
+    if problems := [job.problem for job in jobs if isinstance(job, JobCreated) and job.problem]:
+        logging.getLogger("timeball.client").warning(
+            "the cluster refused %d of %d jobs (%s); check each handle's `status` and `problem`",
+            len(problems),
+            len(jobs),
+            problems[0].title,
+        )
 
 
 if TYPE_CHECKING:

@@ -289,6 +289,16 @@ def test_inline_clusters_apply_limits_before_the_first_job(kind):
         assert len(app.peaks) == 2
 
 
+def test_enqueue_many_logs_how_many_jobs_were_refused(caplog):
+    app = release(max_pending=2)
+    with RecordingCluster():
+        app.ingest.enqueue_many([()])
+        assert "refused" not in caplog.text
+        jobs = app.ingest.enqueue_many([()] * 3)
+    assert [job.status for job in jobs] == ["created", "refused", "refused"]
+    assert caplog.text.count("refused 2 of 3 jobs") == 1
+
+
 async def test_app_without_tasks_limits_the_other_tasks_of_its_module(cluster, monkeypatch):
     async def plain() -> None: ...
 
