@@ -13,6 +13,7 @@ from timeball.cluster.state.model import dead_reasons
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 PAGES = [*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.md")]
+LOW_LEVEL = re.compile(r"\b(?:Sync)?Client\b|\bWorker\(|`Worker`|\.submit\b|[a-z]_ms\b")
 
 
 def test_protocol_reference_lists_exactly_the_served_routes() -> None:
@@ -128,3 +129,27 @@ def test_nothing_advises_installing_timeball_from_a_package_index() -> None:
         for path in (ROOT / "README.md", *files)
         if path.suffix in (".md", ".py") and advice.search(path.read_text("utf-8"))
     ] == []
+
+
+def test_only_the_advanced_guide_teaches_the_client_and_the_worker() -> None:
+    names = [
+        *PRINTED,
+        "workers",
+        "queues",
+        "schedules",
+        "testing-your-jobs",
+        "hooks",
+        "outbox",
+        "django",
+    ]
+    names += ["combining-jobs", "durable-tasks", "messages", "requests", "child-jobs", "clean-up"]
+    names += ["concurrent-steps", "workflows"]
+    pages = [
+        ROOT / "README.md",
+        ROOT / "docs/tutorial.md",
+        *(ROOT / f"docs/guides/{name}.md" for name in names),
+        *ROOT.glob("docs/guides/coming-from-*.md"),
+        *ROOT.glob("examples/**/*.py"),
+    ]
+    found = {str(page): LOW_LEVEL.findall(page.read_text("utf-8")) for page in pages}
+    assert {page: words for page, words in found.items() if words} == {}
