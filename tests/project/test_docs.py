@@ -132,16 +132,9 @@ def test_nothing_advises_installing_timeball_from_a_package_index() -> None:
 
 
 def test_only_the_advanced_guide_teaches_the_client_and_the_worker() -> None:
-    names = [
-        *PRINTED,
-        "workers",
-        "queues",
-        "schedules",
-        "testing-your-jobs",
-        "hooks",
-        "outbox",
-        "django",
-    ]
+    names = ["tasks", "arguments", "retries", "idempotent-handlers", "jobs", "time-limits"]
+    names += ["unique-jobs", "delays", "testing-your-jobs"]
+    names += ["workers", "queues", "schedules", "hooks", "outbox", "django"]
     names += ["combining-jobs", "durable-tasks", "messages", "requests", "child-jobs", "clean-up"]
     names += ["concurrent-steps", "workflows"]
     pages = [
