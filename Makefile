@@ -69,9 +69,16 @@ bench: $(BENCH_TOOLS)
 	@mkdir -p build/bench
 	@TMPDIR="$(CURDIR)/build/bench" $(BIN)/timeball bench headline --plot build/bench/fire-lag.png $(BENCH)
 
-# A wheel with the compiled core, in dist/.
-wheel: $(TOOLS)
-	TIMEBALL_COMPILE=1 $(BIN)/python -m build --wheel --no-isolation -C--quiet=
+# A wheel with the compiled core, in dist/. On Linux, auditwheel tags it with the oldest glibc that
+# it runs on. It uses no other library, so there is nothing to patch.
+wheel: $(COMPILER)
+	@rm -rf build/wheel && mkdir -p dist
+	TIMEBALL_COMPILE=1 $(BIN)/python -m build --wheel --no-isolation -C--quiet= --outdir build/wheel
+ifeq ($(shell uname),Linux)
+	$(BIN)/auditwheel repair --patcher none --wheel-dir dist build/wheel/*.whl
+else
+	cp build/wheel/*.whl dist
+endif
 
 # Compiles the core in this checkout, so that .venv/bin/timeball runs it.
 core: core-1
@@ -266,7 +273,7 @@ $(BENCH_TOOLS): pyproject.toml constraints.txt | $(BIN)/python
 
 $(COMPILER): pyproject.toml constraints.txt | $(BENCH_TOOLS)
 	@echo "Installing mypyc into $(VENV)"
-	$(call install_fast,$(BIN)/python,'mypy[mypyc]' setuptools)
+	$(call install_fast,$(BIN)/python,'mypy[mypyc]' setuptools build auditwheel)
 	touch $@
 
 $(TOOLS): pyproject.toml constraints.txt | $(BIN)/python
@@ -286,11 +293,11 @@ core-0:
 core-1: $(COMPILED_STAMP)
 
 # The old build goes first, so that a failed build leaves nothing stale. A source beside a
-# compiled module counts too: it may have lost its marker. `types` may be using the default cache.
+# compiled module counts too: it may have lost its marker.
 $(BUILT_STAMP): $(CORE_TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES))))) | build/types/timeball
 	@$(REMOVE_COMPILED)
 	@rm -rf build/core
-	TIMEBALL_COMPILE=1 MYPY_CACHE_DIR=build/mypyc-cache $(BIN)/python setup.py --quiet build_ext --build-lib build/core
+	TIMEBALL_COMPILE=1 $(BIN)/python setup.py --quiet build_ext --build-lib build/core
 	@touch $@
 
 # A step of its own, so that the interpreted core can be checked during the build.

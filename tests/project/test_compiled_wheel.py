@@ -1,11 +1,14 @@
 """`TIMEBALL_COMPILE=1` builds a wheel with the compiled core, and recompiles only what changed."""
 
 import re
+import runpy
 import shutil
 import sys
+import tomllib
 import zipfile
 
 import pytest
+import yaml
 
 from support.building import ROOT, copy_sources, run
 
@@ -29,6 +32,7 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
         assert run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1").returncode == 0
     with (sources / "cluster/state/model/backoff.py").open("a") as module:
         module.write('ADDED = "a literal that renumbers all later ones"\n')
+        module.write("def renumbers_all_later_labels(checked: str | None) -> None: ...\n")
 
     done = run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1")
 
@@ -36,6 +40,8 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
     # The module itself, and the main file with the table of literals.
     assert re.findall(r"timeball: compiling (\d+) of", done.stdout + done.stderr) == ["2"]
     (wheel,) = sources.glob("dist/*.whl")
+    audited = run(sys.executable, "-m", "auditwheel", "show", wheel, cwd=tmp_path)
+    assert re.search(r'platform\s+tag:\s+"manylinux_', audited.stdout), audited
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path / "site")
     unpacked = {"cwd": tmp_path, "PYTHONPATH": str(tmp_path / "site")}
@@ -52,3 +58,31 @@ def test_unknown_compile_setting_fails_the_build(tmp_path):
     done = run(sys.executable, ROOT / "setup.py", "--version", cwd=tmp_path, TIMEBALL_COMPILE="yes")
     assert done.returncode == 1
     assert "TIMEBALL_COMPILE must be 0 or 1, not 'yes'" in done.stderr
+
+
+def progress_output(capsys, monkeypatch, *, terminal):
+    progress = runpy.run_path(ROOT / "setup.py")["Progress"](281)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
+    for _ in range(281):
+        progress.advance(1)
+    return capsys.readouterr().err
+
+
+def test_progress_takes_four_lines_in_a_log(capsys, monkeypatch):
+    lines = progress_output(capsys, monkeypatch, terminal=False).splitlines()
+    assert lines == [f"timeball: compiled {percent} %" for percent in (25, 50, 75, 100)]
+
+
+def test_progress_is_one_bar_on_a_terminal(capsys, monkeypatch):
+    output = progress_output(capsys, monkeypatch, terminal=True)
+    assert f"\rtimeball: [{'#' * 15}{'.' * 15}]  50 %\r" in output
+    assert output.endswith("#] 100 %\n")
+    assert output.count("\n") == 1
+
+
+def test_a_release_has_a_compiled_wheel_for_each_supported_python():
+    text = (ROOT / "pyproject.toml").read_text("utf-8")
+    supported = [f"cp3{minor}" for minor in re.findall(r"Python :: 3\.(\d+)", text)]
+    workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text("utf-8"))
+    assert workflow["jobs"]["compiled"]["strategy"]["matrix"]["python"] == supported
+    assert tomllib.loads(text)["tool"]["cibuildwheel"]["build"] == [f"{x}-*" for x in supported]

@@ -1,0 +1,50 @@
+# Builds the files of a release, and keeps them as artifacts of the run. It publishes nothing.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  # pyproject.toml has the settings of cibuildwheel, which also audits and tests each wheel.
+  compiled:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        python: [cp311, cp312, cp313, cp314]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: pipx run cibuildwheel==4.4.0 --output-dir dist
+        env:
+          CIBW_BUILD: ${{ matrix.python }}-*
+      - uses: actions/upload-artifact@v6
+        with:
+          name: compiled-${{ matrix.python }}-${{ runner.arch }}
+          path: dist/
+          if-no-files-found: error
+
+  # The source distribution, and the wheel that every other platform installs.
+  interpreted:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: pipx run build
+        env:
+          PIP_CONSTRAINT: ${{ github.workspace }}/constraints.txt
+      - uses: actions/upload-artifact@v6
+        with:
+          name: interpreted
+          path: dist/
+          if-no-files-found: error
