@@ -55,7 +55,8 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
 
 
 def test_unknown_compile_setting_fails_the_build(tmp_path):
-    done = run(sys.executable, ROOT / "setup.py", "--version", cwd=tmp_path, TIMEBALL_COMPILE="yes")
+    command = (sys.executable, "-P", ROOT / "setup.py", "--version")
+    done = run(*command, cwd=tmp_path, TIMEBALL_COMPILE="yes")
     assert done.returncode == 1
     assert "TIMEBALL_COMPILE must be 0 or 1, not 'yes'" in done.stderr
 
