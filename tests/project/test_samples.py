@@ -18,6 +18,9 @@ PAGES = {
 WITH_SERVICES = {
     "docs/guides/django.md": "tests/integration/apps/test_web_guide.py",
     "docs/guides/hooks.md": "tests/integration/apps/test_web_guide.py",
+    "docs/guides/agents.md": "tests/unit/client/agents/test_agents_guide.py",
+    "docs/guides/client.md": "tests/integration/apps/test_client_and_worker_guides.py",
+    "docs/guides/workers.md": "tests/integration/apps/test_client_and_worker_guides.py",
     "docs/tutorial.md": "tests/integration/apps/test_tutorial.py",
 }
 """Pages whose samples need a service or real processes, and the test file that runs them."""

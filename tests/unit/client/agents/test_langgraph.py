@@ -2,7 +2,6 @@
 
 import json
 import operator
-import re
 import time
 from dataclasses import dataclass
 from datetime import date, timedelta
@@ -24,8 +23,7 @@ from pydantic import BaseModel
 
 from support.agents.langgraph_shop import model_at
 from support.agents.model_server import Call, Refuse, Say
-from support.building import ROOT
-from timeball.client import App, CheckpointError, Retry, Worker, current_execution, task
+from timeball.client import CheckpointError, Retry, Worker, current_execution, task
 from timeball.client.agents import checkpointed, uses_durable_calls
 from timeball.client.agents.langgraph import create_agent, durable
 from timeball.client.agents.langgraph_values import ResultCodec
@@ -206,23 +204,6 @@ def test_a_plain_task_does_not_suspend_while_a_thread_is_on_its_way_to_a_tool(
     model.script += [Say("Both.", [Call("approve", {"order": 1}), Call("search", {"query": "a"})])]
     agent = prebuilt(model, approve_plainly, search, middleware=[slowly])
     assert (jobs.start(replayed(agent, "invoke")), effects) == ("suspended", ["a"])
-
-
-@pytest.mark.timeball(check_replays=True)
-def test_the_langgraph_code_of_the_guide_works(jobs, model, monkeypatch):
-    monkeypatch.setenv("OPENAI_API_BASE", model.url)
-    monkeypatch.setenv("OPENAI_API_KEY", "none")
-    section = (ROOT / "docs/guides/agents.md").read_text("utf-8").partition("\n## LangGraph")[2]
-    names = {"__name__": "guide", "app": App("guide")}
-    exec("".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL)), names)
-    model.script += [Say("Looking.", [Call("track", {"order": 7})]), Say("Soon.")] * 2
-
-    async def ask():
-        await names["graph"].ainvoke(QUESTION)
-        return await names["answer"].function("Where is it?")
-
-    assert jobs.run(ask) == model.texts[3]
-    assert jobs.text() == "".join(model.texts)
 
 
 def test_equal_approvals_in_a_row_get_their_own_answers(jobs, model):

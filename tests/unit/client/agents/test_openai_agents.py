@@ -22,7 +22,6 @@ from pydantic import BaseModel
 
 from support.agents.model_server import Call, Refuse, Say
 from support.agents.openai_agents_shop import Runner, model_at
-from support.building import ROOT
 from timeball.client import NonRetryable, Retry, Worker, current_execution, task
 from timeball.client.agents import checkpointed, openai_values, uses_durable_calls
 from timeball.client.agents.openai_agents import DurableRunner
@@ -541,28 +540,6 @@ def test_a_stored_result_with_a_time_zone_keeps_its_class_and_its_text(at):
     for value in (at, Scan(at), Parcel(sent=at, scans={"depot": [Scan(at)]})):
         loaded = openai_values.load_value(json.loads(json.dumps(openai_values.dump_value(value))))
         assert (type(loaded), repr(loaded)) == (type(value), repr(value))
-
-
-@pytest.mark.timeball(check_replays=True)
-def test_the_code_of_the_guide_works(jobs, model, search, effects, capsys):
-    section = (ROOT / "docs/guides/agents.md").read_text().split("\n## OpenAI Agents SDK")[1]
-    names = {"__name__": __name__}
-    for code in re.findall(r"```python\n(.*?)```", section.split("\n## ")[0], re.DOTALL):
-        exec(code, names)
-    search.needs_approval = True
-    names["agent"].model, names["agent"].tools = model_at(model.url), [search]
-    both = [Call("search", {"query": query}, id=query * 200) for query in ("rum", "tea")]
-    model.script += [Say(calls=both), Say("Done.")]
-
-    async def ask():
-        return await names["support_with_approvals"].function("Help me.")
-
-    assert jobs.start(ask) == "suspended"
-    asked = re.findall(r"(approval \d+): .*(rum|tea)", capsys.readouterr().out)
-    assert len(asked) == 2
-    for message, query in reversed(asked):  # the second call is answered first
-        jobs.send(message, query == "tea")
-    assert (jobs.finish(), effects) == (model.texts[-1], ["tea"])
 
 
 async def test_200_turns_fit_without_an_object_store_and_grow_in_proportion():

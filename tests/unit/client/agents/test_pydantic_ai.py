@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 from collections import Counter
 from datetime import timedelta
 from functools import partial
@@ -39,7 +38,6 @@ from pydantic_core import SchemaValidator, core_schema
 
 from support.agents.model_server import Call, Refuse, Say
 from support.agents.pydantic_ai_shop import model_at
-from support.building import ROOT
 from timeball.client import Retry, Worker, current_execution, task
 from timeball.client.agents import checkpointed, uses_durable_calls
 from timeball.client.agents.pydantic_ai import Durable
@@ -324,24 +322,6 @@ def test_work_beside_the_agent_keeps_its_results_in_any_order(jobs, model):
     model.script += [Say("Done.")]
     jobs.run(replayed(agent_of(model, capabilities=[hooks])))
     assert seen == [0, 1, 1, 0]
-
-
-@pytest.mark.timeball(check_replays=True)
-def test_the_code_of_the_guide_works(jobs, model, monkeypatch, capsys):
-    monkeypatch.setenv("OPENAI_BASE_URL", model.url)
-    monkeypatch.setenv("OPENAI_API_KEY", "none")
-    guide = (ROOT / "docs/guides/agents.md").read_text("utf-8").partition("\n## Pydantic AI")[0]
-    names = {"__name__": "guide"}
-    exec("".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), names)
-    calls = [Call("find_order", {"order": 7}), Call("ask_expert", {"question": "May I?"})]
-    model.script += [Say("Looking.", calls), Say("You may.")]
-    model.script += [Say("Refunding.", [Call("refund", {"order": 7})]), Say("Done.")]
-    jobs.job = names["support"].enqueue("My teapot leaks.")
-    jobs.cluster.run_due()
-    assert jobs.send("approval 7", True) == "succeeded"
-    assert model.tool_results()[1:] == [model.texts[1], "refunded order 7"]
-    assert jobs.text() == "".join(model.texts)
-    assert len(capsys.readouterr().out.splitlines()) == 2
 
 
 def test_a_response_that_breaks_off_is_discarded_and_asked_for_again(jobs, model):

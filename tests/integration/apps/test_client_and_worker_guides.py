@@ -1,0 +1,52 @@
+"""The files of the guides to the client and to workers, against a real cluster."""
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+
+from support import samples
+from support.building import ROOT
+from timeball.client import Client, NonRetryable, SyncClient, Worker
+
+CLIENT = ROOT / "docs/guides/client.md"
+WORKERS = ROOT / "docs/guides/workers.md"
+
+
+def test_scripts_print_what_the_guide_shows(start, shared_cluster, tmp_path):
+    for action, name, text in samples.steps(CLIENT):
+        if action == "save":
+            samples.save({name: text}, tmp_path)
+        else:
+            script = start(sys.executable, name)
+            assert script.wait(100) == 0
+            assert re.search(".*".join(map(re.escape, text.split("…"))), script.log.read_text())
+    with SyncClient(shared_cluster.urls) as client:
+        client.cancel(client.job_by_name("newsletter").job_id)
+
+
+async def test_watcher_prints_dead_letters(start, shared_cluster, tmp_path):
+    async def refuse(_context):
+        raise NonRetryable("no address")
+
+    samples.save(samples.files_of(CLIENT), tmp_path)
+    watcher = start(sys.executable, "-u", "watch.py")
+    async with Client(shared_cluster.urls) as client, Worker(client, "letters", refuse):
+        while " dead\n" not in watcher.log.read_text():  # it misses what dies before it connects
+            assert watcher.poll() is None
+            job = await client.create(queue="letters")
+            await client.wait(job.execution_id, wait_ms=60_000)
+            await client.purge(job.execution_id)
+            await asyncio.sleep(0.1)
+
+
+def test_task_uses_the_session_that_its_worker_opens_and_closes(start, shared_cluster, tmp_path):
+    samples.save(samples.files_of(WORKERS), tmp_path)
+    call = {"task": "tasks.check_link", "args": {"url": f"{shared_cluster.urls[0]}/healthz"}}
+    program = Path(sys.executable).with_name("timeball")
+    with SyncClient(shared_cluster.urls) as client:
+        job = client.create(queue="links", payload=call)
+        worker = start(program, "worker", "tasks", "--until-empty")
+        assert worker.wait(100) == 0
+        assert client.wait(job.execution_id, wait_ms=60_000).result == 200
+    assert "Unclosed" not in worker.log.read_text()
