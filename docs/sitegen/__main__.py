@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from sitegen import cli_reference, http_reference, python_reference, state_tables
+from sitegen.markdown import box_warnings
 
 HERE = Path(__file__).resolve().parent
 DOCS = HERE.parent
@@ -57,7 +58,7 @@ def adapt(page: Path) -> str:
             part = re.sub(r"`[^`\n]*`", lambda code: code[0].replace(r"\|", "|"), part)
             part = re.sub(r"(?m)^ {2,3}(?=\S)", "    ", part)
         parts[index] = part
-    return "".join(parts)
+    return box_warnings("".join(parts))
 
 
 def collect_pages() -> dict[str, str]:

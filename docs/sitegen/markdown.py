@@ -1,8 +1,16 @@
-"""Formats Markdown for the generated pages."""
+"""Formats Markdown for the site."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+
+WARNING = re.compile(r"^> \*\*Warning:\*\*(.*(?:\n>.*)*)", re.MULTILINE)
+
+
+def box_warnings(page: str) -> str:
+    """Turn each quote that starts with `**Warning:**` into the theme's coloured box."""
+    return WARNING.sub(lambda x: "!!! warning\n\n" + re.sub(r"(?m)^> ?", "    ", f">{x[1]}"), page)
 
 
 def code_block(code: str, language: str = "python") -> str:

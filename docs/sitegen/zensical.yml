@@ -17,6 +17,7 @@ validation:
   invalid_links: true
   invalid_link_anchors: true
 markdown_extensions:
+  - admonition
   - attr_list
   - sane_lists
   - tables

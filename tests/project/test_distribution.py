@@ -18,6 +18,7 @@ import pytest
 from packaging.utils import canonicalize_name
 from playwright.async_api import expect
 
+from support import samples
 from support.building import ROOT, UV, clean_variables, copy_sources, install, run
 from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium, until_loaded
@@ -198,12 +199,11 @@ def test_editable_install_is_imported_in_the_checkout_and_beside_it(tmp_path: Pa
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:
-    tasks, example = re.findall(
-        r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S
-    )
-    assert len([line for line in (tasks + example).splitlines() if line.strip()]) <= 16
-    (tmp_path / "tasks.py").write_text(tasks, "utf-8")
-    (tmp_path / "example.py").write_text(example, "utf-8")
+    samples.save(samples.files_of(ROOT / "README.md"), tmp_path)
+    shown = {"hello.py": "sent to ann\n", "approve.py": "payment 7, approved by Ann\n"}
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
+    for tasks, script in zip(blocks[::2], blocks[1::2], strict=True):
+        assert len([line for line in (tasks + script).splitlines() if line.strip()]) <= 16
     port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
@@ -212,11 +212,12 @@ def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -
             assert any(re.search(r"worker \S+ is ready", line) for line in dev.stdout)
             # An empty PYTHONSAFEPATH lets a script import its neighbours, as it does by default.
             variables = {"TIMEBALL_URLS": f"http://127.0.0.1:{port}", "PYTHONSAFEPATH": ""}
-            done = run(installed, "-W", "error", "example.py", cwd=tmp_path, **variables)
+            for script, output in shown.items():
+                done = run(installed, "-W", "error", script, cwd=tmp_path, **variables)
+                assert (done.returncode, done.stdout, done.stderr) == (0, output, "")
         finally:
             dev.send_signal(signal.SIGINT)
             dev.communicate()
-    assert (done.returncode, done.stdout, done.stderr) == (0, "payment 7, approved by Ann\n", "")
     assert dev.returncode == 0
 
 

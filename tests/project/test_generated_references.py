@@ -8,6 +8,7 @@ import pytest
 
 from compatibility.python_interface import PUBLIC_MODULES, describe, exported_names
 from sitegen import cli_reference, http_reference, python_reference, state_tables
+from sitegen.markdown import box_warnings
 from sitegen.public_api import INTERNAL, MESSAGES, is_internal
 from timeball.cluster.api.routes import ENDPOINTS
 
@@ -113,3 +114,9 @@ def test_the_http_reference_gives_types_ranges_and_defaults():
     assert "404 `not-found`, 409 `conflict`, 412 `precondition-failed`." in pages["jobs.md"]
     assert "| `worker` | string (1 to 128 characters) | required |" in pages["messages.md"]
     assert "| `rate_limit` | [`RateLimit`](messages.md#ratelimit) or null |" in pages["messages.md"]
+
+
+def test_warnings_become_boxes_and_other_quotes_stay():
+    page = "> **Warning:** One\n> two.\n>\n>     code\n\n> A quote.\n"
+    boxed = "!!! warning\n\n    One\n    two.\n    \n        code\n\n> A quote.\n"
+    assert box_warnings(page) == boxed

@@ -1,8 +1,6 @@
 """Follows docs/tutorial.md as a reader does, against real nodes.
 
-The paragraph before a code block says what to do with it:
-
-- Python after "Create `FILE`" or "Add to `FILE`" is written to that file.
+- Python is saved in the file that its first line names.
 - A command runs in the second terminal, except `timeball dev`, which runs in the first.
 - Text right after a command is its output. Text after a paragraph appears in the first terminal.
 """
@@ -18,7 +16,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from support import patient_nodes
+from support import patient_nodes, samples
 from support.tasks.worker_programs import Program, free_dev_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -65,10 +63,10 @@ class Reader:
             "TIMEBALL_URLS": ",".join(f"http://127.0.0.1:{self.port + n}" for n in range(3)),
         }
 
-    def write(self, paragraph, code):
-        verb, name = re.findall(r"(Create|Add to)\s`(\w+\.py)`", paragraph)[-1]
+    def write(self, code):
+        name, is_continued = samples.LABEL.match(code).groups()
         path = self.directory / name
-        path.write_text(code if verb == "Create" else f"{path.read_text()}\n\n{code}")
+        path.write_text(f"{path.read_text()}\n\n{code}" if is_continued else code)
 
     async def start(self, command):
         process = await asyncio.create_subprocess_shell(
@@ -124,7 +122,7 @@ class Reader:
         if "press Ctrl-C" in paragraph:
             await self.press_ctrl_c()
         if language == "python":
-            self.write(paragraph, code)
+            self.write(code)
         elif language == "sh":
             await self.run(code.strip())
         elif paragraph.strip() or self.output is None:
