@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 from support.documents import PROTOCOL
@@ -97,6 +98,12 @@ def test_every_page_that_code_or_a_message_names_exists() -> None:
         for page, anchor in named
         if not (ROOT / page).exists() or anchor not in {"", *anchors(ROOT / page)}
     ] == []
+
+
+def test_the_list_of_extras_is_complete() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    cells = re.findall(r"^\|([^|]*)\|", (DOCS / "install.md").read_text("utf-8"), re.MULTILINE)
+    assert set(re.findall(r"`(.+?)`", "".join(cells))) == set(project["optional-dependencies"])
 
 
 def test_the_list_of_decisions_is_complete() -> None:
