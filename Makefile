@@ -56,7 +56,8 @@ FIRST ?= 0
 .PHONY: demo bench wheel core core-0 core-1 check precheck lint types layers docs format \
 	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
 	test-background test-stalls test-fast test-lowest test-oldest fuzz simulate chaos timetables mutants \
-	cost setup promtool chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
+	cost record-cost test-cost valgrind \
+	setup promtool chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -99,7 +100,7 @@ test-smoke: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 
 # The phases that `test` leaves out.
 test-rest: setup $(FAST_CORE)
-	$(MAKE) $(TOGETHER) test-foreground test-background
+	$(MAKE) $(TOGETHER) test-foreground test-background $(if $(filter core-1,$(FAST_CORE)),test-cost)
 
 test-foreground:
 	$(MAKE) $(IN_TURN) test-core test-realtime test-load
@@ -117,6 +118,9 @@ test-load: setup $(FAST_CORE)
 test-background: $(TOOLS) $(FAST_CORE)
 	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --phase background --timeout=1500 $(WITH_THIS_CORE)
 
+test-cost: setup core-1
+	$(SCRIPT) tests/project/when_idle.py $(BIN)/python tests/cost/budget.py
+
 # The phases with real processes, all of which are stopped for a second about every STALL_EVERY seconds.
 STALL_EVERY ?= 60
 test-stalls: setup $(FAST_CORE)
@@ -133,9 +137,9 @@ fuzz: $(TOOLS) $(FAST_CORE)
 
 setup: $(TOOLS) $(NODE_TOOLS) programs
 
-# Chromium, and then a few tools too, if they are missing. Only these two need root or sudo.
-chromium:
-	$(PYTHON) tests/project/system_packages.py chromium
+# One program, or all that the system lacks. Only these targets need root or sudo.
+chromium valgrind:
+	$(PYTHON) tests/project/system_packages.py $@
 
 system-packages:
 	$(PYTHON) tests/project/system_packages.py
@@ -231,10 +235,12 @@ timetables: $(TOOLS) $(FAST_CORE)
 mutants: $(TOOLS)
 	$(SCRIPT) tests/mutants/run.py
 
-# A leader's CPU time per execution; also in instructions if valgrind is installed.
-cost: $(TOOLS) $(FAST_CORE)
-	$(SCRIPT) tests/project/leader_cost.py
-	! command -v valgrind > /dev/null || $(SCRIPT) tests/project/leader_cost.py --instructions
+# Compares the instructions per execution of a leader and a worker with tests/cost/budget.toml.
+cost: $(TOOLS) valgrind core-1
+	$(SCRIPT) tests/cost/budget.py
+
+record-cost: $(TOOLS) valgrind core-1
+	$(SCRIPT) tests/cost/budget.py --record
 
 # The README's picture of the web UI. Needs Chromium, and takes two minutes.
 screenshot: $(TOOLS)

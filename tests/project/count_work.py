@@ -13,7 +13,7 @@ from support.sim import interpreted as sim_interpreted
 
 sim_interpreted.install()
 
-from project.leader_cost import START_MS, make_leader  # noqa: E402
+from cost.leader_load import START_MS, make_leader  # noqa: E402
 from timeball.bench.growth.dimensions import DIMENSIONS  # noqa: E402
 from timeball.bench.growth.session import QUEUE, Session  # noqa: E402
 from timeball.client.testing.virtual_time import VirtualTime  # noqa: E402

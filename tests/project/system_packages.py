@@ -15,6 +15,7 @@ PACKAGES = {
     "curl": ["curl"],
     "openssl": ["openssl"],
     "systemd-analyze": ["systemd"],
+    "valgrind": ["valgrind"],
 }
 """By the command that they provide."""
 OTHER_BROWSERS = ("chromium-browser", "google-chrome")

@@ -1,20 +1,12 @@
-"""Measures the leader's cost per execution: `make cost`. See `--help` for options.
+"""Runs a leader without sockets, disk or followers, under the load of `timeball bench fire-lag`.
 
-One process runs a leader without sockets, disk or followers, in virtual time, under the load of
-`timeball bench fire-lag`. The cost is reported as CPU time, and with `--instructions` as an
-instruction count from valgrind, which barely varies with other load on the machine.
+Its cost includes that of the raw load generators.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import os
 import random
-import re
-import subprocess
-import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -99,45 +91,20 @@ class Line(asyncio.Transport):
         return 0
 
 
-class Load(msgspec.Struct):
-    """A load: `rate` jobs a second, in batches of `batch` per create and per claim."""
-
-    name: str
-    rate: int
-    jobs_per_post: int
-    executions_per_claim: int
-    short: int
-    long: int
-    """Sizes of two runs. Their difference excludes the fixed cost of a run."""
-    limit_keys: int = 0
-
-
-LOADS = {
-    load.name: load
-    for load in (
-        Load("batched", 40_000, 400, 500, 20_000, 60_000),
-        Load("limited", 40_000, 400, 200, 20_000, 60_000, limit_keys=100_000),
-        Load("steady", 10_000, 100, 500, 10_000, 30_000),
-        Load("single", 5_000, 1, 1, 3_000, 8_000),
-    )
-}
-
-
-async def run(load: Load, executions: int) -> float:
-    """Run executions through a leader, and return the CPU time in µs for each."""
-    virtual = VirtualTime(START_MS, max_freeze_s=5.0)
+async def run(
+    virtual: VirtualTime, executions: int, meter: Callable[[], int], **options: int
+) -> int:
+    """Run the executions, and return how far `meter` has advanced. `options` are of a `Plan`."""
     node = make_leader(lambda: virtual.now_ms)
     await node.group.consensus.start()
     await asyncio.sleep(0.1)  # of virtual time: raising the feature level takes a second entry
     assert node.group.serving
     fields = {
         **{"urls": [], "name": "cost", "queue": "cost", "mode": "steady"},
-        **{"total": executions, "rate": float(load.rate), "workers": 1},
-        **{"jobs_per_post": load.jobs_per_post},
-        **{"executions_per_claim": load.executions_per_claim, "limit_keys": load.limit_keys},
+        **{"total": executions, "workers": 1, **options},
     }
     plan = msgspec.convert(fields, Plan)
-    if load.limit_keys:
+    if plan.limit_keys:
         rate = RateLimit(10**8, 60_000, 0)
         await node.group.commit.propose(ConfigureLimit(LIMIT, None, 10**6, rate))
     clock: Any = SimpleNamespace(time_ns=lambda: virtual.now_ms * 1_000_000)
@@ -149,44 +116,9 @@ async def run(load: Load, executions: int) -> float:
     start_ms = virtual.now_ms + 2 * plan.ahead_ms
     submitter = Submitter(plan, 0, start_ms, [Line(node) for _ in range(64)], loop.call_later)
     configure_gc()  # as a started node does
-    began = time.process_time()
+    began = meter()
     await submitter.submit_all()
     await asyncio.sleep(2 * plan.ahead_ms / 1000)  # of virtual time: all is due by then
     await worker.finish()
     assert submitter.acknowledged == worker.log.settled == executions
-    return (time.process_time() - began) / executions * 1e6
-
-
-def count_instructions(load: Load, executions: int) -> int:
-    """Return the instruction count of a process that runs only this load."""
-    command = ["valgrind", "--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]
-    program = [sys.executable, __file__, "--load", load.name, "--executions", str(executions)]
-    output = subprocess.run(
-        [*command, *program],
-        env={**os.environ, "PYTHONHASHSEED": "0"},
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stderr
-    found = re.search(r"I\s+refs:\s+([\d,]+)", output)
-    assert found is not None, output
-    return int(found[1].replace(",", ""))
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--load", choices=LOADS, help="one alone; all unless given")
-    parser.add_argument("--executions", type=int, help="a second or two of them unless given")
-    parser.add_argument("--instructions", action="store_true", help="count them; needs valgrind")
-    asked = parser.parse_args()
-    for load in [LOADS[asked.load]] if asked.load else LOADS.values():
-        if asked.instructions:
-            more = count_instructions(load, load.long) - count_instructions(load, load.short)
-            output = f"{more / (load.long - load.short):,.0f} instructions"
-        else:
-            output = f"{asyncio.run(run(load, asked.executions or load.long)):.1f} µs"
-        print(f"{load.name}: {output} an execution, those of the load among them")
-
-
-if __name__ == "__main__":
-    main()
+    return meter() - began
