@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -25,6 +27,7 @@ from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.middleware import HandlerMiddleware, call_through
+from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.batches import BatchCalls
 from timeball.client.worker.lease import BatchCall, Lease, Outcome, Route
 from timeball.client.worker.slots import SlotEnvironment, Slots, needs_committed_start
@@ -32,6 +35,8 @@ from timeball.client.worker.transfers import Transfers
 
 _FREE_WAIT_S = 1.0
 """The limit of `_wait_until_freed`, in case the event loop has stopped."""
+_TURN_S = 0.001
+"""How long slots are refilled with handlers that never wait, before the loop does other work."""
 _REPLAY_SHARE = 0.75
 """How much of the time for a clean-up its replay may take to get to the cancellation."""
 
@@ -65,6 +70,10 @@ class HandlerRunner:
         self._threads = ThreadPool(f"{queue}-handler")
         self._processes = ProcessPool(f"{queue}-handler", self._loop, environment.access, run_over)
         self._mailbox = Mailbox(self._loop)
+        self._clock = clock_of(self._loop)
+        self._unstarted: deque[Lease] = deque()
+        """Leases that have a slot and wait for `_start_tasks`."""
+        self._is_starting = False
         self._closed = False
 
     def close(self) -> None:
@@ -84,18 +93,48 @@ class HandlerRunner:
                 self._threads.submit(partial(self._run_in_thread, lease))
             except RuntimeError as error:
                 self._loop.call_soon(self.slots.finish, lease, error)
-        elif not self._closed:
-            # Not `create_task`: an eager task factory would run the handler right here.
-            run = self._run_call(lease) if type(lease) is BatchCall else self._run_in_task(lease)
-            lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
+        elif sys.version_info >= (3, 12):
+            self._unstarted.append(lease)
+            if not self._is_starting:
+                self._schedule_starts()
+        else:
+            self._start_task(lease)
 
     # --- handlers in tasks -------------------------------------------------------------------
+
+    def _schedule_starts(self) -> None:
+        self._is_starting = bool(self._unstarted)
+        if self._is_starting:
+            self._loop.call_soon(self._start_tasks, context=self._variables)
+
+    def _start_tasks(self) -> None:
+        """Start eager tasks. In `_launch`, each would run inside the one whose slot it takes."""
+        unstarted, until_s = self._unstarted, self._clock() + _TURN_S
+        try:
+            while unstarted:
+                for _ in range(len(unstarted)):
+                    self._start_task(unstarted.popleft())
+                if self._clock() >= until_s:
+                    break
+        finally:
+            self._schedule_starts()
+
+    def _start_task(self, lease: Lease) -> None:
+        """An eager task runs until its handler first waits, so it sets `lease.task` itself."""
+        if self._closed:
+            return
+        run = self._run_call(lease) if type(lease) is BatchCall else self._run_in_task(lease)
+        if sys.version_info >= (3, 12):
+            asyncio.Task(run, loop=self._loop, context=self._variables.copy(), eager_start=True)
+        else:
+            lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
 
     async def _run_in_task(self, lease: Lease) -> None:
         slots, context, chosen = self.slots, lease.context, lease.handler
         outcome: Outcome
         alarm = None
         try:
+            lease.task = asyncio.current_task()
             slots.begin(lease)
             if (table := lease.delivery.durable) and table.cancelled and table.cleanup_ms:
                 by_s = (lease.arrived_ms + _REPLAY_SHARE * table.cleanup_ms) / 1_000
@@ -128,7 +167,7 @@ class HandlerRunner:
     async def _run_call(self, call: BatchCall) -> None:
         ended: object
         try:
-            call.cancellable = True
+            call.task, call.cancellable = asyncio.current_task(), True
             CURRENT.set(call.context)
             await self._calls.begin(call)
             ended = await call_through(self._middleware, partial(self._call, call), call.context)

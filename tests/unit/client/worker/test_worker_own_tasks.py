@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 
+import anyio
 import pytest
 
 from timeball.client import NewJob, Retry, Worker, current_execution
 from timeball.client.testing import VirtualCluster
+from timeball.client.worker import runner
 
 VARIABLE = contextvars.ContextVar("variable", default=None)
 JOBS = 30
@@ -67,3 +70,46 @@ async def test_a_handler_does_not_inherit_the_variables_of_an_earlier_one():
 
     await run_all(handler, concurrency=1)
     assert seen == [None] * JOBS
+
+
+async def test_a_handler_does_not_run_inside_the_one_whose_slot_it_takes():
+    depths = set()
+
+    async def handler(_):
+        depths.add(len(inspect.stack(0)))
+
+    await run_all(handler, concurrency=1)
+    assert len(depths) == 1
+
+
+async def test_handlers_that_compute_without_waiting_let_the_loop_run_between_them(monkeypatch):
+    loop, events = asyncio.get_running_loop(), []
+    monkeypatch.setattr(runner, "clock_of", lambda _: lambda: 0.002 * len(events))
+
+    async def handler(_):
+        events.append("handler")
+        loop.call_soon(events.append, "loop")
+
+    await run_all(handler, concurrency=1)
+    assert events == ["handler", "loop"] * JOBS
+
+
+@pytest.mark.parametrize("factory", [None, getattr(asyncio, "eager_task_factory", None)])
+async def test_timeouts_and_task_groups_work_from_the_first_line_of_a_handler(factory):
+    asyncio.get_running_loop().set_task_factory(factory)
+    ended = []
+
+    async def handler(number):
+        if number % 2:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await asyncio.Event().wait()
+        else:
+            async with anyio.create_task_group() as group:
+                group.start_soon(anyio.sleep_forever)
+                group.cancel_scope.cancel()
+                await anyio.sleep_forever()
+        ended.append(number)
+
+    await run_all(handler, concurrency=4)
+    assert sorted(ended) == list(range(JOBS))
