@@ -9,6 +9,7 @@ The factory also records which task started which, for durable tasks.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Coroutine, Generator
 from itertools import count
 from typing import Any, NamedTuple
@@ -74,6 +75,13 @@ class _TaskFactory:
     def __init__(self, previous: Callable[..., Any] | None, is_from_start: bool) -> None:
         self.is_from_start = is_from_start
         self._previous = previous
+        code = getattr(previous, "__code__", None)
+        if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
+            # anyio's tasks must not start eagerly. It recognises asyncio's eager factory by these
+            # two attributes, and then calls the constructor in the closure instead.
+            lazy = _TaskFactory(None, is_from_start)
+            eager = asyncio.create_eager_task_factory(lambda run, loop, **x: lazy(loop, run, **x))
+            self.__code__, self.__closure__ = code, eager.__closure__
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
         if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
