@@ -35,6 +35,7 @@ from timeball.client.worker.transfers import Transfers
 
 _FREE_WAIT_S = 1.0
 """The limit of `_wait_until_freed`, in case the event loop has stopped."""
+_HAS_EAGER_TASKS = sys.version_info >= (3, 12)
 _TURN_S = 0.001
 """How long slots are refilled with handlers that never wait, before the loop does other work."""
 _REPLAY_SHARE = 0.75
@@ -93,7 +94,7 @@ class HandlerRunner:
                 self._threads.submit(partial(self._run_in_thread, lease))
             except RuntimeError as error:
                 self._loop.call_soon(self.slots.finish, lease, error)
-        elif sys.version_info >= (3, 12):
+        elif _HAS_EAGER_TASKS:
             self._unstarted.append(lease)
             if not self._is_starting:
                 self._schedule_starts()
@@ -124,8 +125,8 @@ class HandlerRunner:
         if self._closed:
             return
         run = self._run_call(lease) if type(lease) is BatchCall else self._run_in_task(lease)
-        if sys.version_info >= (3, 12):
-            asyncio.Task(run, loop=self._loop, context=self._variables.copy(), eager_start=True)
+        if _HAS_EAGER_TASKS:
+            asyncio.Task(run, loop=self._loop, context=self._variables.copy(), eager_start=True)  # type: ignore[call-arg]
         else:
             lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
 

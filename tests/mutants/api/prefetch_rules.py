@@ -28,6 +28,14 @@ RULES = (
         [POISON],
     ),
     Mutant(
+        "buffered-handlers-block-the-loop",
+        "Handlers that never wait leave the event loop time for heartbeats and reports.",
+        "client/worker/runner.py::HandlerRunner._start_tasks",
+        "self._clock() >= until_s",
+        "False",
+        ["test_handlers_that_compute_without_waiting_let_the_loop_run_between_them"],
+    ),
+    Mutant(
         "a-last-attempt-runs-before-its-start",
         "A worker runs a reserved last attempt only after its start is committed.",
         "client/worker/slots.py::needs_committed_start",
