@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from sitegen.cli_reference import walk
+from support.building import ROOT
 from support.commands_on_files import timeball
 from timeball.client.cli import main
 
@@ -82,3 +83,25 @@ def test_a_word_that_resembles_nothing_gets_no_suggestion(typed):
 @pytest.mark.parametrize("typed", ["-A shop worker", "--url x job list", "job --json list"])
 def test_an_option_before_its_command_is_explained(typed):
     assert "Options and modules follow the command" in timeball(*typed.split(), code=2)
+
+
+def unknown_words(line: str) -> list[str]:
+    """Return the subcommands and options of a command line that do not exist."""
+    command = main
+    words = re.split(r" -- |[|;&#]", re.sub(r"""'[^']*'|"[^"]*\"""", "TEXT", line))[0].split()
+    while isinstance(command, click.Group) and words and re.fullmatch("[a-z][a-z-]*", words[0]):
+        name = words.pop(0)
+        if (command := command.get_command(click.Context(command), name)) is None:
+            return [name]
+    known = {"--help", *(x for each in command.params for x in each.opts + each.secondary_opts)}
+    return [x for x in re.findall(r"(?<!\S)--[\w-]+", " ".join(words)) if x not in known]
+
+
+def test_every_command_and_option_in_the_manual_exists():
+    patterns = ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/**/*.md")
+    text = "\n".join(page.read_text("utf-8") for each in patterns for page in ROOT.glob(each))
+    start = r"(?:^ *|[`(]|bin/|[$;&] |\b[A-Z_]+=\S+ )timeball "
+    lines = re.findall(start + r"(?=([^`\n]+))", text.replace("\\\n", " "), re.MULTILINE)
+    assert len(lines) > 300
+    assert unknown_words("job cancel --dry-run --dry") == ["--dry"]
+    assert {line: words for line in lines if (words := unknown_words(line))} == {}
