@@ -13,7 +13,7 @@ PAGES = {
     page.relative_to(ROOT).as_posix(): page
     for pattern in ("README.md", "docs/*.md", "docs/guides/*.md", "docs/reference/**/*.md")
     for page in sorted(ROOT.glob(pattern))
-    if samples.LABEL.search(page.read_text("utf-8")) or page.name == "tutorial.md"
+    if "```python" in page.read_text("utf-8")
 }
 WITH_SERVICES = {
     "docs/guides/django.md": "tests/integration/apps/test_web_guide.py",
