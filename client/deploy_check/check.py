@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from timeball.client.errors import NotFound, PermissionDenied, StoredValueLost
 from timeball.client.messages import MAX_BATCH, FoundExecution
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.worker.hosting.discovery import Discovered, WorkerStartError, periodic_tasks
-from timeball.client.worker.hosting.hooks import Hook, call_hook
+from timeball.client.worker.hosting.hooks import Hook, between_hooks, call_hook
 from timeball.client.worker.hosting.locations import summary
 from timeball.client.worker.transfers import loaded
 
@@ -157,7 +157,7 @@ class _Check:
         replayer = Replayer(self._client, middleware)
         slow_places = set()
         with replayer.refusing_changes(), working_with(self._client, owns_process=True):
-            async with _started(found):
+            async with between_hooks(found.startup, found.shutdown, _call_hook):
                 until_s = loop.time() + options.max_ms / 1_000
                 for run in islice(_spread(runs, "task", "place", "checkpoints"), options.max_runs):
                     if (place := (run.task, run.place)) in slow_places:
@@ -220,22 +220,10 @@ def _spread(runs: list[_Run], *fields: str) -> Iterator[_Run]:
             turns.append(group)
 
 
-@asynccontextmanager
-async def _started(found: Discovered) -> AsyncIterator[None]:
-    """Call the hooks as a worker does, because tasks refer to what they open."""
+async def _call_hook(hook: Hook) -> Hook | None:
     try:
-        await _call_hooks(found.startup)
-        yield
-    finally:
-        await _call_hooks(reversed(found.shutdown))
-
-
-async def _call_hooks(hooks: Iterable[Hook]) -> None:
-    for hook in hooks:
-        try:
-            with suppress(ChangeRefused):
-                await call_hook(hook)
-        except Exception as error:
-            raise WorkerStartError(
-                f"a start-up or shutdown hook failed: {summary(error)}"
-            ) from error
+        return await call_hook(hook)
+    except ChangeRefused:
+        return None
+    except Exception as error:
+        raise WorkerStartError(f"a start-up or shutdown hook failed: {summary(error)}") from error

@@ -16,8 +16,9 @@ import inspect
 import os
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, Token, copy_context
 from typing import Any, Literal, TypeVar
 
@@ -221,6 +222,18 @@ def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
-def adopt(variables: Context) -> list[Token[Any]]:
+def adopt(variables: Mapping[ContextVar[Any], Any]) -> list[Token[Any]]:
     """Give the caller's context variables these values. Return the tokens that undo it."""
     return [each.set(value) for each, value in variables.items() if each.get(_MISSING) is not value]
+
+
+@contextmanager
+def adopting(variables: Mapping[ContextVar[Any], Any]) -> Iterator[None]:
+    """Like `adopt`, until the block ends."""
+    tokens = adopt(variables)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # an async fixture may end in another `Context`
+            for token in tokens:
+                token.var.reset(token)

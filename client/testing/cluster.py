@@ -17,6 +17,7 @@ from timeball.client.api.client import Client
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.hooks.registry import adopting
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
@@ -24,6 +25,7 @@ from timeball.client.runtime import django_project
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.frozen_time import FrozenTime
+from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.replay_check import ReplayChecks
@@ -31,6 +33,7 @@ from timeball.client.testing.transaction_keys import TransactionKeys
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork, blocking_transport
 from timeball.client.testing.virtual_time import VirtualTime, start_from_thread
 from timeball.client.worker import Worker
+from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import (
     URL,
     EmbeddedNode,
@@ -78,6 +81,8 @@ class VirtualCluster:
         temporary_store: Keep large values in a temporary directory, whatever store is configured.
         check_replays: Replay each durable task once more when it returns, and fail the test with
             `ReplayDiffers` if the replay makes other calls or passes other values.
+        on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
+        on_shutdown: Hooks to call when it closes, in reverse order.
 
     Raises:
         RuntimeError: The event loop is not asyncio's own (uvloop), or already has a cluster.
@@ -98,6 +103,8 @@ class VirtualCluster:
         patience_s: float | None = None,
         temporary_store: bool = True,
         check_replays: bool = False,
+        on_startup: Sequence[Hook] = (),
+        on_shutdown: Sequence[Hook] = (),
     ) -> None:
         if isinstance(given := either("patience", patience, patience_s, "patience_s"), timedelta):
             given = given.total_seconds()
@@ -110,6 +117,7 @@ class VirtualCluster:
         self._start_ms = instant_ms(start, "start")
         self._setting_clock: asyncio.Task[None] | None = None
         self._tasks = listed_tasks(tasks)
+        self._lifespan = Lifespan(on_startup, on_shutdown)
         self._queues = queues
         self._has_store = temporary_store
         self._replay_checks = ReplayChecks(check_replays)
@@ -157,6 +165,11 @@ class VirtualCluster:
                 spares_named=True,
             )
             guards.enter_context(redirect.applied())
+            if self._lifespan.has_hooks:
+                with time.elsewhere():  # hooks open real connections
+                    await self._lifespan.start()
+                stack.push_async_callback(self._stop_lifespan)
+                stack.enter_context(adopting(self._lifespan.variables))
             if self._tasks:
                 stack.push_async_callback((await self._start_worker()).stop)
             self._stack = stack.pop_all()
@@ -197,6 +210,10 @@ class VirtualCluster:
         worker = Worker(self.client(), tasks=tasks)
         worker.start()
         return worker
+
+    async def _stop_lifespan(self) -> None:
+        with self.elsewhere():
+            await self._lifespan.stop()
 
     async def _stop_node(self) -> None:
         _, node, way = self._parts()

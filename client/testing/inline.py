@@ -20,8 +20,10 @@ from timeball.client.testing.cluster import DAY, Instant, NotIdle, describe_unfi
 from timeball.client.testing.enqueued import Enqueued
 from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
+from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.redirect import Redirect
 from timeball.client.transport import guards
+from timeball.client.worker.hosting.hooks import Hook
 
 _MS = timedelta(milliseconds=1)
 _TEST_RUNNERS = ("_pytest", "pytest", "pluggy", "unittest")
@@ -56,6 +58,9 @@ class RecordingCluster:
         seed: Seeds the cluster's randomness.
         check_replays: Replay each durable task once more when it returns, and fail the test with
             `ReplayDiffers` if the replay makes other calls or passes other values.
+        on_startup: Hooks to call when the cluster opens, such as a lifespan; see `run_worker`.
+            Async tasks then always run in the event loop of these hooks.
+        on_shutdown: Hooks to call when it closes, in reverse order.
     """
 
     _IMMEDIATE = False
@@ -70,10 +75,13 @@ class RecordingCluster:
         queues: Sequence[str] | None = None,
         seed: int = 0,
         check_replays: bool = False,
+        on_startup: Sequence[Hook] = (),
+        on_shutdown: Sequence[Hook] = (),
     ) -> None:
         self._catalog = Catalog(tasks)
         self._rules = Rules(self._IMMEDIATE, retry, raise_errors, check_replays)
         self._start, self._queues, self._seed = start, queues, seed
+        self._lifespan = Lifespan(on_startup, on_shutdown)
         self._stack = ExitStack()
         self._started: tuple[InlineNode, InlineWorker] | None = None
         self._cleared: set[int] = set()
@@ -87,7 +95,7 @@ class RecordingCluster:
         with ExitStack() as stack:
             node = InlineNode(cluster, self._catalog, self._start is None)
             stack.callback(node.stop)
-            worker = InlineWorker(node, self._catalog, self._rules)
+            worker = InlineWorker(node, self._catalog, self._rules, self._lifespan)
             redirect = _Redirect(
                 InlineTransport(node, worker, blocking=True),
                 InlineTransport(node, worker, blocking=False),
@@ -99,6 +107,10 @@ class RecordingCluster:
             stack.enter_context(guards.forbidding())  # for the processes that the test starts
             stack.enter_context(redirect.applied())
             stack.callback(worker.task_loop.close)  # leftover tasks may still use the cluster
+            if self._lifespan.has_hooks:
+                with worker.holding_jobs():
+                    worker.task_loop.run(self._lifespan.start())
+                    stack.callback(lambda: worker.task_loop.run(self._lifespan.stop()))
             self._started, self._stack = (node, worker), stack.pop_all()
         return self
 

@@ -4,7 +4,7 @@
     blocking   plain    directly
     blocking   async    in the cluster's `TaskLoop`
     async      plain    directly
-    async      async    in the caller's event loop
+    async      async    in the caller's event loop; with start-up hooks, in the `TaskLoop`
 
 Django ties a database connection, and so a test's transaction, to one thread, and refuses queries
 in a thread that runs an event loop. In a Django project the calls therefore go through `asgiref`,

@@ -30,6 +30,7 @@ from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
 from timeball.client.handlers.threads import observe_threads
+from timeball.client.hooks.registry import adopting
 from timeball.client.messages import (
     MAX_INSTANT_MS,
     CheckpointResult,
@@ -46,6 +47,7 @@ from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
+from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.loops import TaskLoop
 from timeball.client.testing.replay_check import ReplayChecks
 from timeball.client.testing.transaction_keys import TransactionKeys
@@ -54,6 +56,7 @@ from timeball.client.testing.virtual_time import TimeStood
 from timeball.client.transport.flow import Lane, NoReply, Reply, Send, Steps
 from timeball.client.transport.guards import RealClusterForbidden
 from timeball.client.transport.http import drive
+from timeball.client.transport.scopes import current_loop
 from timeball.client.worker.reporter import FollowUpsRefused
 
 T = TypeVar("T")
@@ -83,7 +86,9 @@ class InlineWorker:
 
     access: WorkerAccess
 
-    def __init__(self, node: InlineNode, catalog: Catalog, rules: Rules) -> None:
+    def __init__(
+        self, node: InlineNode, catalog: Catalog, rules: Rules, lifespan: Lifespan
+    ) -> None:
         observe_threads()
         self.errors: list[BaseException] = []
         """Of all failed attempts."""
@@ -95,6 +100,7 @@ class InlineWorker:
         self._node = node
         self._catalog = catalog
         self._rules = rules
+        self._lifespan = lifespan
         self._running: set[int] = set()
         self._outcomes: Outcomes = {}
 
@@ -296,10 +302,12 @@ class InlineWorker:
             if context.token in self._outcomes:
                 if isinstance(result := self._outcomes.pop(context.token), BaseException):
                     raise result
-            elif blocking:
-                result = call_blocking(handler, middleware, context, self.task_loop)
             else:
-                result = await call_async(handler, middleware, context)
+                with adopting(self._lifespan.variables):
+                    if blocking or self._is_outside_loop_of_hooks():
+                        result = call_blocking(handler, middleware, context, self.task_loop)
+                    else:
+                        result = await call_async(handler, middleware, context)
         except BaseException as error:
             is_snooze = isinstance(unwrap_snooze(error), Snooze) and BATCH_NOTE not in context.notes
             if context.durable is None and not is_snooze:
@@ -316,6 +324,10 @@ class InlineWorker:
             if context.durable.suspension is not None:
                 return context.durable.suspension
         return None if result is None else encode_result(result)
+
+    def _is_outside_loop_of_hooks(self) -> bool:
+        """The connections that start-up hooks open work only in their own event loop."""
+        return self._lifespan.has_hooks and current_loop() is not self.task_loop.loop
 
     async def _write(self, item: CheckpointWrite) -> CheckpointResult:
         return self._write_blocking(item)

@@ -26,6 +26,7 @@ from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
 from timeball.client.transport.scopes import current_loop
 from timeball.client.worker import Worker
+from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import URL
 
 T = TypeVar("T")
@@ -49,6 +50,8 @@ class SyncVirtualCluster:
         patience_s: float | None = None,
         temporary_store: bool = True,
         check_replays: bool = False,
+        on_startup: Sequence[Hook] = (),
+        on_shutdown: Sequence[Hook] = (),
     ) -> None:
         self._cluster = VirtualCluster(
             start=start,
@@ -58,6 +61,8 @@ class SyncVirtualCluster:
             patience_s=patience_s,
             temporary_store=temporary_store,
             check_replays=check_replays,
+            on_startup=on_startup,
+            on_shutdown=on_shutdown,
         )
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncContextDecorator, AsyncExitStack, ContextDecorator, asynccontextmanager
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -48,9 +49,9 @@ async def call_hook(hook: Hook) -> Hook | None:
     """Call a hook in the worker's event loop. For a generator, return the rest of it as a hook."""
     rest = None
     with allowing_queries():
-        result = hook()
-        if is_generator(hook):
-            block = as_context_manager(result)
+        result = as_context_manager(hook())
+        if isinstance(result, ContextDecorator | AsyncContextDecorator):  # unlike a returned pool
+            block: Any = result
             is_async = hasattr(block, "__aenter__")
             result = block.__aenter__() if is_async else block.__enter__()
             rest = partial(block.__aexit__ if is_async else block.__exit__, None, None, None)
@@ -58,6 +59,22 @@ async def call_hook(hook: Hook) -> Hook | None:
     if inspect.isawaitable(result):
         await result
     return rest
+
+
+@asynccontextmanager
+async def between_hooks(
+    startup: Sequence[Hook],
+    shutdown: Sequence[Hook],
+    call: Callable[[Hook], Awaitable[Hook | None]] = call_hook,
+) -> AsyncIterator[None]:
+    """Run a block in place of a worker. Raises what a hook raises, once all are closed."""
+    async with AsyncExitStack() as generators, AsyncExitStack() as stopping:
+        for hook in shutdown:
+            stopping.push_async_callback(call, hook)
+        for hook in startup:
+            if (rest := await call(hook)) is not None:
+                generators.push_async_callback(call, rest)
+        yield
 
 
 def _mark(function: H, kind: HookKind) -> H:

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
+from timeball.client.handlers.error_groups import leaves
 from timeball.client.middleware import Handle
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.health.probe import Probe
@@ -336,7 +337,7 @@ class WorkerProcess:
                     if rest is not None:
                         closing.append(rest)
                 except (Exception, SystemExit) as error:
-                    detail = f"the start-up hook {_name(hook)} failed: {summary(error)}"
+                    detail = f"the start-up hook {_name(hook)} failed: {summary(leaves(error)[0])}"
                     raise WorkerStartError(detail) from error
             await asyncio.sleep(0)  # a signal that arrived during a plain hook
         except asyncio.CancelledError:
@@ -363,9 +364,10 @@ async def _shut_down(hooks: Sequence[Hook]) -> None:
     for hook in reversed(hooks):
         try:
             await call_hook(hook)
-        except Exception as error:
-            name, kind = _name(hook), type(error).__name__
-            log.exception("the shutdown hook %s failed: %s: %s", name, kind, error)
+        except (Exception, asyncio.CancelledError) as error:  # as by a lifespan's task group
+            cause = leaves(error)[0]
+            name, kind = _name(hook), type(cause).__name__
+            log.exception("the shutdown hook %s failed: %s: %s", name, kind, cause)
 
 
 def _name(hook: Hook) -> str:

@@ -188,6 +188,21 @@ async def test_replay_has_middleware_and_hooks_but_announces_no_failure(client):
     assert called == ["startup", "middleware", "before_run", "after_run", "shutdown"]
 
 
+async def test_replay_runs_inside_the_lifespan(client):
+    def lifespan():
+        called.append("open")
+        yield
+        called.append("close")
+
+    async def order():
+        called.append("replay")
+
+    called = []
+    await started(client, program("wait"))
+    await check_jobs(client, Discovered([release(order)], [lifespan], []), ReplayOptions())
+    assert called == ["open", "replay", "close"]
+
+
 async def test_replay_enqueues_nothing_through_an_outbox_a_thread_or_finally(client, tmp_path):
     def late():
         has_ended.wait()
