@@ -79,7 +79,7 @@ class TimeballIntegration(Integration):
         global_event_processors.append(_attach_stack)
 
     def setup_once_with_options(self, options: dict[str, Any] | None = None) -> None:
-        """Cover an attempt that calls `init` itself, as by setting up Django in its process."""
+        """Cover an attempt that calls `init` itself, as by an import in its process."""
         _mask_telemetry(options or {})
 
 

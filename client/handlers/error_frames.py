@@ -32,6 +32,7 @@ def free_frames(context: ExecutionContext) -> None:
             pending += [error.__cause__, error.__context__]
             pending += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             _clear_frames(error)
+            _drop_frames_of_asgiref(error)
     if context.durable is not None:
         context.durable.free_values()
     if context.error is not None:  # the context keeps it, and a cleared frame keeps its closure
@@ -46,3 +47,16 @@ def _clear_frames(error: BaseException) -> None:
         elif gc.is_tracked(frame):  # only once it has ended: `clear` would close a coroutine
             frame.clear()
             frame.f_locals  # noqa: B018 (updates the copy that an error tracker has caused)
+
+
+def _drop_frames_of_asgiref(error: BaseException) -> None:
+    """`sync_to_async` raises a pending error again in its thread, whose outer frames keep it."""
+    entry, kept = error.__traceback__, None
+    while entry is not None:
+        if entry.tb_frame.f_globals.get("__name__") != "asgiref.sync":
+            kept = entry
+        elif kept is None:
+            error.__traceback__ = entry.tb_next
+        else:
+            kept.tb_next = entry.tb_next
+        entry = entry.tb_next

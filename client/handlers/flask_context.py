@@ -9,10 +9,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from functools import partial
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.handlers.executors import Handler, HandlerSpec, call_plain
+from timeball.client.hooks.registry import adopt
 
 
 def has_flask_context() -> bool:
@@ -32,18 +34,35 @@ def own_flask_context() -> Iterator[None]:
     with flask.current_app.app_context() as context:
         own = vars(context.g)
         own.update(inherited)
+        variables = copy_context()
         try:
             yield
-        finally:  # a teardown function must not close what later jobs inherit too
+        finally:
+            adopt(variables)  # the job may have left another context pushed
+            # A teardown function must not close what later jobs inherit too.
             for name, value in inherited.items():
                 if own.get(name) is value:
                     own.pop(name, None)
 
 
 def with_own_flask_context(handler: HandlerSpec, _context: ExecutionContext) -> HandlerSpec:
-    """Wrap a handler in `own_flask_context`."""
+    """Wrap a handler in `own_flask_context`. A process uses `call_isolated` instead."""
+    if handler.run_in == "process":
+        return handler
     call = _await if handler.run_in == "loop" else _call
     return handler._replace(function=partial(call, handler.function))
+
+
+def call_isolated(function: Handler, context: ExecutionContext) -> object:
+    """Call a handler in its process, with its own context variables and Flask context."""
+    variables = copy_context()
+    if has_flask_context():
+        return variables.run(call_plain, partial(_call, function), context)
+    try:
+        return variables.run(call_plain, function, context)
+    finally:
+        if variables.run(has_flask_context):  # a job has set Flask up for the later ones too
+            variables.run(lambda: sys.modules["flask"].current_app.app_context()).push()
 
 
 def _call(function: Handler, context: ExecutionContext) -> object:

@@ -25,7 +25,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextvars import copy_context
 from functools import partial
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
@@ -48,7 +47,7 @@ from timeball.client.handlers.context import (
 from timeball.client.handlers.durable_methods import Durable, Snooze
 from timeball.client.handlers.error_frames import ERRORS_NOTE, free_frames, free_later
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
-from timeball.client.handlers.executors import call_plain
+from timeball.client.handlers.flask_context import call_isolated
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
     application_handlers,
@@ -218,7 +217,7 @@ class _Child:
                 if not logging.root.handlers:  # else the program has configured logging here too
                     logging.root.setLevel(run.log_level)
                     logging.root.addHandler(_Relay(self._send_record))
-                ended = bytes(encode_result(copy_context().run(call_plain, function, context)))
+                ended = bytes(encode_result(call_isolated(function, context)))
             except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise

@@ -54,6 +54,7 @@ class TaskRun:
         context: The attempt's `ExecutionContext`, with its `execution_id` and `attempt`.
         result: What the function returned, once it has succeeded; else None.
         error: What ended the attempt, unless it has succeeded or `context.suspending`; else None.
+            In `around_run`, it is whatever the `yield` has raised.
     """
 
     def __init__(self, task: Any, context: ExecutionContext) -> None:

@@ -18,6 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from timeball.client.hooks.registry import Hook, adopt, call_blocking, name_of
+from timeball.client.runtime.django_project import closing_connections
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
 
@@ -29,27 +30,35 @@ def as_context_manager(made: Any) -> Any:
     return contextmanager(lambda: made)() if inspect.isgenerator(made) else made
 
 
-def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run: object) -> None:
+def enter_blocking(stack: ExitStack | AsyncExitStack, hooks: Sequence[Hook], run: Any) -> None:
     """Run the hooks of a plain task up to their `yield`. `stack` runs the rest."""
     for hook in hooks:
         block = _Block(hook, run)
         stack.enter_context(_InEventLoop(block) if block.is_async else block)
+    stack.push(partial(_fail_if_lost, run))
 
 
-async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: object) -> None:
+async def enter_async(stack: AsyncExitStack, hooks: Sequence[Hook], run: Any) -> None:
     """Like `enter_blocking`, for an async task."""
     for hook in hooks:
         if (block := _Block(hook, run)).is_async:
             await stack.enter_async_context(block)
         else:
             stack.enter_context(block)
+    stack.push(partial(_fail_if_lost, run))
+
+
+def _fail_if_lost(run: Any, kind: object, *_: object) -> None:
+    """A task that returns after its timeout has failed, so its hooks must not commit."""
+    if kind is None:
+        run.context.raise_if_lost()
 
 
 class _Block:
     """One call of a hook. It suppresses no error."""
 
-    def __init__(self, hook: Hook, run: object) -> None:
-        self._hook = hook
+    def __init__(self, hook: Hook, run: Any) -> None:
+        self._hook, self._run = hook, run
         self._manager = as_context_manager(hook(run))
         self.is_async = hasattr(self._manager, "__aenter__")
 
@@ -61,6 +70,7 @@ class _Block:
             raise
 
     def __exit__(self, *error: object) -> None:
+        self._note(error[1])
         self._manager.__exit__(*error)
 
     async def __aenter__(self) -> None:
@@ -71,7 +81,12 @@ class _Block:
             raise
 
     async def __aexit__(self, *error: object) -> None:
+        self._note(error[1])
         await self._manager.__aexit__(*error)
+
+    def _note(self, error: object) -> None:
+        if error is not None:
+            self._run.result, self._run.error = None, error
 
     def _explain(self, error: RuntimeError) -> None:
         """The traceback of a generator that has returned does not show it."""
@@ -116,7 +131,8 @@ class _InEventLoop:
             if EXECUTION.get().worker_access.target is None:  # no worker runs in this process
                 asyncio.run_coroutine_threadsafe(self._hold(self._block), _process_loop()).result()
             else:
-                call_blocking(self._hold, self._block, in_worker_loop)
+                with closing_connections():
+                    call_blocking(self._hold, self._block, in_worker_loop)
         except BaseException as error:  # noqa: BLE001 (the task's thread raises it)
             (self._closed if self._opened.done() else self._opened).set_exception(error)
         else:

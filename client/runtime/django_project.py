@@ -127,6 +127,18 @@ def allowing_queries() -> Iterator[None]:
                 os.environ.pop(_ALLOW_VARIABLE, None)
 
 
+@contextmanager
+def closing_connections() -> Iterator[None]:
+    """Close this thread's database connections after the block, because the thread then ends."""
+    try:
+        yield
+    finally:
+        # Another thread may be in the middle of importing it.
+        connections = getattr(sys.modules.get("django.db"), "connections", None)
+        if connections is not None and sys.modules["django.conf"].settings.configured:
+            connections.close_all()
+
+
 def _has_class(value: object, paths: tuple[str, ...]) -> bool:
     return any(f"{kind.__module__}.{kind.__name__}" in paths for kind in type(value).__mro__)
 

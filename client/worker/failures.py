@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from contextvars import copy_context
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from timeball.client.errors import TimeballError
@@ -25,6 +25,7 @@ from timeball.client.handlers.context import (
     WorkerAccess,
     post,
 )
+from timeball.client.handlers.error_frames import free_frames
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.flask_context import own_flask_context
 from timeball.client.handlers.outcomes import is_final, original_error
@@ -38,6 +39,7 @@ from timeball.client.handlers.run_hooks import (
 )
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.registry import HookKind, Hooks, call_blocking
+from timeball.client.runtime.django_project import closing_connections
 from timeball.client.tasks.routing import TaskRoute
 from timeball.client.worker.lease import BatchCall, Lease, Route
 
@@ -77,7 +79,7 @@ class FailureNotifier:
         self._loop = asyncio.get_running_loop()
         self._variables = copy_context()
         self._threads = asyncio.Semaphore(_MAX_THREADS)
-        self._tasks: dict[asyncio.Task[None], Lease] = {}
+        self._tasks: dict[Lease, list[asyncio.Task[None]]] = {}
 
     def notify(self, lease: Lease, error: BaseException) -> None:
         """Record a failure, and start its hooks."""
@@ -110,7 +112,14 @@ class FailureNotifier:
 
     def is_calling_hooks(self, lease: Lease) -> bool:
         """Return whether hooks of this attempt are still running, or waiting for a thread."""
-        return lease in self._tasks.values()
+        return lease in self._tasks
+
+    def free_frames(self, lease: Lease) -> None:
+        """Free the variables of an attempt's errors, once its hooks have seen them."""
+        if self.is_calling_hooks(lease):
+            self._tasks[lease][0].add_done_callback(lambda _: self.free_frames(lease))
+        else:
+            free_frames(lease.context)
 
     def warn_if_recovered(self, lease: Lease) -> None:
         """Warn if middleware has made a success of an attempt whose `on_failure` hooks have run."""
@@ -129,7 +138,7 @@ class FailureNotifier:
             if isinstance(lease.context.error, AttemptTimedOut):
                 self.notify(lease, lease.context.error)
         if self._tasks:
-            await asyncio.wait(self._tasks, timeout=wait_ms / 1_000)
+            await asyncio.wait(chain(*self._tasks.values()), timeout=wait_ms / 1_000)
         if self._tasks:
             log.error("abandoning the hooks of %d failed attempts", len(self._tasks))
             self.cancel()
@@ -138,7 +147,7 @@ class FailureNotifier:
 
     def cancel(self) -> None:
         """Stop waiting for hooks."""
-        for task in self._tasks:
+        for task in chain(*self._tasks.values()):
             task.cancel()
 
     def _record(
@@ -194,8 +203,14 @@ class FailureNotifier:
         return view.state == "dead" and view.attempts[-1].token == delivery.token
 
     def _start(self, lease: Lease, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks[task := self._loop.create_task(work, context=self._variables.copy())] = lease
-        task.add_done_callback(self._tasks.pop)
+        task = self._loop.create_task(work, context=self._variables.copy())
+        self._tasks.setdefault(lease, []).append(task)
+        task.add_done_callback(partial(self._forget, lease))
+
+    def _forget(self, lease: Lease, task: asyncio.Task[None]) -> None:
+        self._tasks[lease].remove(task)
+        if not self._tasks[lease]:
+            del self._tasks[lease]
 
     async def _call(self, work: Callable[[], None]) -> None:
         async with self._threads:
@@ -221,16 +236,13 @@ class FailureNotifier:
         return thread
 
 
+@closing_connections()
 def _call_hooks(hooks: Hooks, kinds: list[HookKind], run: TaskRun, in_worker_loop: bool) -> None:
     CURRENT.set(run.context)
     for kind in kinds:
         for hook in hooks.of_run[kind]:
             with logging_errors(kind, hook, run), own_flask_context():
                 call_blocking(hook, run, in_worker_loop)
-    # Another thread may be in the middle of importing it.
-    connections = getattr(sys.modules.get("django.db"), "connections", None)
-    if connections is not None and sys.modules["django.conf"].settings.configured:
-        connections.close_all()  # those of this thread, which ends
 
 
 def _flush() -> None:

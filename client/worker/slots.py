@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
-from timeball.client.handlers.error_frames import ERRORS_NOTE, free_frames
+from timeball.client.handlers.error_frames import ERRORS_NOTE
 from timeball.client.handlers.error_groups import is_cancellation
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
@@ -264,7 +264,8 @@ class Slots:
         """Report the outcome of a lease, or of each one that a call still stands for."""
         context = lease.context
         if context.is_interrupted or context.durable is not None or ERRORS_NOTE in context.notes:
-            self._loop.call_soon(free_frames, context)  # when the runner's frame has ended too
+            # Later, when the runner's frame has ended too.
+            self._loop.call_soon(self._env.reporter.notifier.free_frames, lease)
         if isinstance(lease, BatchCall):
             lease.finished, lease.task = True, None
             for job in lease.leases():

@@ -45,7 +45,7 @@ def _managed(task: Task[..., Any]) -> Task[..., Any]:
     function, run_in = task.handling
     managed = task.with_options()
     if run_in == "process":
-        managed.handling = HandlerSpec(partial(_call_in_process, pickle.dumps(function)), run_in)
+        managed.handling = HandlerSpec(_ProcessHandler(function), run_in)
     else:
         managed.handling = HandlerSpec(
             partial(_await if run_in == "loop" else _call, function), run_in
@@ -80,9 +80,22 @@ def _close_all() -> None:
     caches.close_all()
 
 
-def _call_in_process(pickled: bytes, context: ExecutionContext) -> object:
+class _ProcessHandler:
+    """Loads when it is unpickled, so that all jobs inherit the context variables of the imports."""
+
+    def __init__(self, function: Handler) -> None:
+        self._pickled = pickle.dumps(function)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load, (self._pickled,)
+
+    def __call__(self, context: ExecutionContext) -> object:
+        return _load(self._pickled)(context)
+
+
+def _load(pickled: bytes) -> Handler:
     """Set Django up in a handler's new process, before the task's module imports its models."""
     if not apps.ready and os.environ.get(SETTINGS_VARIABLE):
         django.setup()
-    function = pickle.loads(pickled)  # without the variable, this import may configure Django
-    return _call(function, context) if apps.ready else function(context)
+    function: Handler = pickle.loads(pickled)  # without the variable, this may configure Django
+    return partial(_call, function) if apps.ready else function

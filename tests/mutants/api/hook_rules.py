@@ -22,6 +22,14 @@ RULES = (
         ["test_a_hook_cannot_suppress_the_tasks_error"],
     ),
     Mutant(
+        "around-hook-commits-after-the-timeout",
+        "An `around_run` hook sees the failure of a task that returns after its timeout.",
+        "client/hooks/around.py::_fail_if_lost",
+        "kind is None",
+        "False",
+        ["test_the_hook_of_a_task_that_returns_after_its_timeout_does_not_commit"],
+    ),
+    Mutant(
         "jobs-share-a-flask-context",
         "Each job has its own `flask.g`.",
         "client/handlers/flask_context.py::own_flask_context",
@@ -32,9 +40,9 @@ RULES = (
     Mutant(
         "jobs-of-a-process-share-variables",
         "A job does not see the context variables of its process's previous job.",
-        "client/handlers/process_main.py::_Child.work",
-        "copy_context().run(call_plain, ",
-        "call_plain(",
+        "client/handlers/flask_context.py::call_isolated",
+        "variables.run(call_plain, function",
+        "call_plain(function",
         ["test_jobs_in_one_process_share_no_flask_context_and_no_variable"],
     ),
     Mutant(

@@ -1,20 +1,23 @@
-"""Tasks that look at Flask's context in a process, which pushes one on import."""
+"""A task that looks at Flask's context in a process, whose first job pushes one."""
 
-import multiprocessing
 from contextvars import ContextVar
+from functools import cache
 
 from flask import Flask, g
 
 from timeball.client import task
 
-web = Flask(__name__)
 tenant = ContextVar("tenant", default=None)
-if multiprocessing.parent_process() is not None:
-    web.app_context().push()
+
+
+@cache
+def set_up() -> None:
+    Flask(__name__).app_context().push()
 
 
 @task(run_in="process")
 def swap_customer(name: str) -> list:
+    set_up()
     before = [g.get("customer"), tenant.get()]
     g.customer = name
     tenant.set(name)

@@ -195,3 +195,33 @@ async def test_a_hook_that_does_not_yield_is_named(app):
 
     with pytest.raises(TaskFailed, match="skip' must yield once"):
         await result_of(app.task(lambda items: None))
+
+
+async def test_the_hook_finds_the_error_in_its_run(app, form):
+    errors = []
+
+    @app.around_run
+    def commit_unless_failed(run):
+        try:
+            yield
+        finally:
+            errors.append(type(run.error))
+
+    with pytest.raises(TaskFailed):
+        await result_of(app.task(form(lambda items: items[0])))
+    assert errors == [IndexError]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_the_hook_of_a_task_that_returns_after_its_timeout_does_not_commit(
+    app, events, is_batch
+):
+    async def export(items: list):
+        with suppress(asyncio.CancelledError):  # as a thread ignores it
+            await asyncio.Event().wait()
+
+    one = (app.batch(size=2) if is_batch else app.task)(export).with_options(timeout_ms=1_000)
+    async with VirtualCluster(tasks=app) as cluster:
+        await one.submit_many(cluster.client(), [([],)] * (1 + is_batch))
+        await cluster.run_until_idle()
+    assert events[:2] == ["open", "AttemptTimedOut"]

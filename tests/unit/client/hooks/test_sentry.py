@@ -246,3 +246,11 @@ async def test_a_suspension_gives_no_event_and_middleware_no_error(cluster):
 
     assert (await run(cluster.client(), pause, middleware=[watching])).state == "succeeded"
     assert events.sent == seen == []
+
+
+@pytest.mark.parametrize("one", [hooked.in_loop, hooked.in_thread], ids=["async", "plain"])
+async def test_an_event_has_the_variables_that_the_worker_then_frees(cluster, one):
+    events = init(send_arguments=True)
+    await run(cluster.client(), one, "decline", CARD)
+    frame = events.sent[0]["exception"]["values"][-1]["stacktrace"]["frames"][-1]
+    assert "decline" in str(frame["vars"])

@@ -12,9 +12,10 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from support.tasks import flask_shop
+from support.tasks import flask_shop, rounded
 from timeball.client import App, Retry, current_execution
 from timeball.client.testing import VirtualCluster
+from timeball.client.worker.hosting import django_requests
 
 
 @pytest.fixture
@@ -48,10 +49,32 @@ async def test_jobs_do_not_share_a_flask_context_that_was_pushed_on_import(app, 
 
 @pytest.mark.slow
 async def test_jobs_in_one_process_share_no_flask_context_and_no_variable():
-    with flask_shop.web.app_context():
-        async with VirtualCluster(tasks=[flask_shop.swap_customer], patience_s=60):
-            for name in ("ann", "bob"):
-                assert await (await flask_shop.swap_customer.aenqueue(name)).result() == [None] * 2
+    async with VirtualCluster(tasks=[flask_shop.swap_customer], patience_s=60):
+        for name in ("ann", "bob", "eve"):
+            assert await (await flask_shop.swap_customer.aenqueue(name)).result() == [None] * 2
+
+
+@pytest.mark.slow
+async def test_each_job_in_a_django_process_has_the_variables_of_its_imports():
+    async with VirtualCluster(tasks=[django_requests._managed(rounded.third)], patience_s=60):
+        assert [await (await rounded.third.aenqueue()).result() for _ in "ab"] == ["0.33"] * 2
+
+
+@pytest.mark.parametrize("pusher", ["task", "hook"])
+async def test_a_job_may_leave_a_flask_context_pushed(app, pusher):
+    web = Flask(__name__)
+
+    @app.task
+    async def greet():
+        if pusher == "task":
+            web.app_context().push()
+        return "hello"
+
+    if pusher == "hook":
+        app.before_run(lambda run: web.app_context().push())
+    with web.app_context():
+        async with VirtualCluster(tasks=app, patience_s=60):
+            assert await (await greet.aenqueue()).result() == "hello"
 
 
 CREATE, SELECT = text("create table orders (how text)"), text("select how from orders")

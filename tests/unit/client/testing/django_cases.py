@@ -356,6 +356,21 @@ class InTransaction(TestCase):
             view(hooked.enqueue, commit=True)
         assert seen == [1]
 
+    def test_async_around_hook_of_a_plain_task_leaves_no_connection_open(self):
+        used = []
+
+        @App("surrounded").task
+        def surrounded() -> None: ...
+
+        @surrounded.around_run
+        async def connect(run):
+            used.append(await sync_to_async(lambda: connection.cursor().db)())
+            yield
+
+        with ImmediateCluster():
+            surrounded.enqueue()
+        assert used[0].connection is None
+
     def test_django_task_has_its_named_limit(self):
         with ImmediateCluster() as cluster:
             result = sync_customer.enqueue(7)

@@ -6,6 +6,7 @@ import logging
 import time
 import tracemalloc
 from contextlib import suppress
+from traceback import walk_tb
 
 import pytest
 
@@ -67,6 +68,18 @@ async def test_a_jobs_values_are_freed_however_it_ends(cluster, is_async, extra)
         one.on_retry(lambda run: None)
     hows, middleware = ASYNC_ENDINGS if is_async else ENDINGS, [swallow] * (extra == "middleware")
     assert await leaks(cluster, one, hows, middleware=middleware) == []
+
+
+async def test_a_jobs_values_are_freed_if_django_cleans_up_after_its_error(cluster):
+    sync = pytest.importorskip("asgiref.sync")
+
+    async def close_connections(context, call_next):
+        try:
+            return await call_next(context)
+        finally:
+            await sync.sync_to_async(int)()
+
+    assert await leaks(cluster, endings.in_loop, ["error"], middleware=[close_connections]) == []
 
 
 async def test_a_jobs_values_are_freed_after_a_soft_timeout(cluster):
@@ -155,3 +168,24 @@ async def test_a_thread_that_returns_after_its_timeout_is_freed(cluster, catches
         time_out(runs[0], None, "too slow")  # virtual time stands while a thread runs
         await cluster.advance(seconds=1)
         assert is_freed()
+
+
+async def test_a_hook_that_the_worker_calls_sees_the_variables_of_its_error(cluster):
+    loop, seen = asyncio.get_running_loop(), []
+
+    async def refuse(context, call_next):
+        held = endings.Held(1)
+        raise PermissionError(len(held.data))
+
+    @task(retry=Retry(max_attempts=1))
+    async def export(how: str, size: int): ...
+
+    @export.on_failure
+    def track(run):
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()
+        seen.extend(
+            name for frame, _ in walk_tb(run.error.__traceback__) for name in frame.f_locals
+        )
+
+    assert await leaks(cluster, export, ["error"], middleware=[refuse]) == []
+    assert "held" in seen
