@@ -18,17 +18,21 @@ from timeball.client.definitions.headers import headers_in
 from timeball.client.definitions.sensitive import arguments_in, names_in
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.batch_search import Diagnosis
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import ExecutionContext, RetryLater
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
+from timeball.client.handlers.error_groups import is_only, leaves
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.outcomes import (
     Failed,
     RemoteError,
     encode_result,
     failed,
+    is_never_retried,
+    is_non_retryable,
     original_error,
+    requested_delay_ms,
 )
-from timeball.client.messages import Delivery
+from timeball.client.messages import MAX_DELAY_MS, Delivery
 from timeball.client.workflows.follow_ups import EncodedFollowUps, FollowUps
 
 Outcomes: TypeAlias = dict[int, msgspec.Raw | BaseException | None]
@@ -41,6 +45,10 @@ _LAST_CALL_NOTE = "is last call"
 _FROM_PROCESS_NOTE = "jobs of a process"
 _DATA_ERRORS = ("DataError", "IntegrityError", "ValidationError")
 """The names that PEP 249 and validation libraries give to errors in the data."""
+_LIKELY_DATA_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, UnicodeError)
+"""An outage can cause these too, as when a function reads a field of an error response."""
+_MAX_THROTTLED_MS = 12 * 3_600_000
+"""A 429 uses attempts once a job is this late, because some requests never fit their quota."""
 _decode_deliveries = msgspec.msgpack.Decoder(list[Delivery]).decode
 
 
@@ -84,14 +92,33 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
     if isinstance(ended, Snooze):
         return Diagnosis(wait_ms=ended.delay_ms)
     failure, error = failed(ended, call), original_error(ended)
-    if failure.retry_after_ms is not None:
-        return Diagnosis(wait_ms=failure.retry_after_ms)
-    if isinstance(error, RemoteError):
+    if isinstance(error, RemoteError) and DIAGNOSIS_NOTE in call.notes:
         return noted
+    is_final = is_never_retried(ended, call)
+    if is_final and isinstance(error, BaseExceptionGroup):
+        return Diagnosis()  # one item's member must not end all jobs
+    if failure.retry_after_ms is not None or isinstance(error, RemoteError):
+        return Diagnosis(wait_ms=failure.retry_after_ms)
     if service_errors.is_throttled(error):
         return Diagnosis(wait_ms=service_errors.as_pause(None) // timedelta(milliseconds=1))
-    is_final = failure.non_retryable or failure.error_type in call.delivery.non_retryable_errors
-    return Diagnosis(may_be_down=not (is_final or call.is_interrupted or _is_about_data(error)))
+    if call.is_interrupted or is_non_retryable(error) or _is_about_data(error):
+        return Diagnosis()
+    if service_errors.is_unavailable(error):
+        return Diagnosis(may_be_down=True)
+    text = f"{failure.error_type}: {failure.message}"
+    return Diagnosis(not is_final, error=text, is_likely_data=is_only(error, *_LIKELY_DATA_ERRORS))
+
+
+def snooze_if_told_to_wait(error: BaseException, job: ExecutionContext) -> BaseException:
+    """Return a `Snooze` for a 429 with a delay, so that it uses no attempt; or else the error."""
+    if (
+        (delay_ms := requested_delay_ms(error))
+        and job.delivery.due_ms - job.delivery.nominal_ms < _MAX_THROTTLED_MS
+        and all(map(service_errors.is_throttled, leaves(error)))
+        and not (is_only(error, RetryLater) or is_never_retried(error, job))
+    ):
+        return Snooze(delay_ms=min(delay_ms, MAX_DELAY_MS))
+    return error
 
 
 def _is_about_data(error: BaseException) -> bool:
@@ -107,7 +134,7 @@ def _is_about_data(error: BaseException) -> bool:
 
 def is_about_each(error: BaseException, call: ExecutionContext) -> bool:
     """Return whether the error of a call is that of its jobs, so that halves would not help."""
-    may_be_down, wait_ms = diagnose(call, error)
+    may_be_down, wait_ms, *_ = diagnose(call, error)
     return wait_ms is not None or (may_be_down and call.notes[_LAST_CALL_NOTE])
 
 

@@ -136,11 +136,13 @@ def is_final(error: BaseException, context: ExecutionContext) -> bool:
     """Return whether an attempt that fails with this error is the execution's last."""
     if context.delivery.batch is not None and isinstance(error, AttemptTimedOut):
         return False
-    return (
-        is_last_attempt(context)
-        or error_type_of(error) in context.delivery.non_retryable_errors
-        or _forbids_retry(_unwrapped(error), context)
-    )
+    return is_last_attempt(context) or is_never_retried(error, context)
+
+
+def is_never_retried(error: BaseException, context: ExecutionContext) -> bool:
+    """Return whether this error ends an execution, however many attempts are left."""
+    is_named = error_type_of(error) in context.delivery.non_retryable_errors
+    return is_named or _forbids_retry(_unwrapped(error), context)
 
 
 def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from socket import gaierror
 
 from timeball.client.handlers.context import RETRY_AFTER_MARK, NonRetryable, RetryLater
 from timeball.client.handlers.outcomes import is_non_retryable, requested_delay_ms
@@ -61,6 +62,19 @@ def mark_retry_after(error: BaseException) -> None:
 def is_throttled(error: BaseException) -> bool:
     """Return whether an error has a response with status 429."""
     return _http_response_of(error)[0] == 429
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Return whether an error comes from a failed connection, a failed login or a server error."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_unavailable, error.exceptions))
+    if (status := _http_response_of(error)[0]) is not None:
+        return status >= 500 or status == 401
+    for _ in range(_MAX_CAUSES):
+        if isinstance(error, ConnectionError | TimeoutError | gaierror):
+            return True
+        error = error.__cause__ or error.__context__ or error  # requests raises without `from`
+    return False
 
 
 def rejects_content(error: BaseException) -> bool:

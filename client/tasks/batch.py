@@ -36,6 +36,7 @@ from timeball.client.handlers.batches import (
     Outcomes,
     diagnose,
     is_about_each,
+    snooze_if_told_to_wait,
 )
 from timeball.client.handlers.context import CURRENT, MASKER_NOTE, ExecutionContext, mark_sensitive
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
@@ -147,14 +148,14 @@ class BatchTask(Task[[T], R]):
         except BaseException as error:
             is_theirs = not call.is_interrupted and (len(live) == 1 or is_about_each(error, call))
             if is_theirs and isinstance(error, Exception):
-                outcomes |= dict.fromkeys([job.token for job in live], error)
+                outcomes |= {job.token: snooze_if_told_to_wait(error, job) for job in live}
             if not isinstance(error, GeneratorExit):  # the event loop has been closed
                 await hooks.after(outcomes, error)
             raise
         for job, result in zip(live, results, strict=True):
             if job.follow_ups is not None:
                 job.follow_ups.finish_blocking() if blocking else await job.follow_ups.finish()
-            outcomes[job.delivery.token] = None if result is None else self._outcome(result)
+            outcomes[job.delivery.token] = None if result is None else self._outcome(result, job)
             if hooks.runs and not isinstance(result, BaseException):
                 hooks.runs[job].result = result
         await hooks.after(outcomes, None)
@@ -210,10 +211,10 @@ class BatchTask(Task[[T], R]):
             else:
                 await enter_async(stack, around, run)
 
-    def _outcome(self, result: object) -> msgspec.Raw | BaseException:
+    def _outcome(self, result: object, job: ExecutionContext) -> msgspec.Raw | BaseException:
         if isinstance(result, BaseException):
             mark_retry_after(result)
-            return result
+            return snooze_if_told_to_wait(result, job)
         try:
             return encode_result(self._result_type.encode(result))
         except ResultNotStored as error:
@@ -365,6 +366,8 @@ def _as_batch(jobs: list[ExecutionContext], call: ExecutionContext | None = None
         if (snooze := unwrap_snooze(error)) is not error:
             raise snooze from None
         mark_retry_after(error)
+        if call is None and (snooze := snooze_if_told_to_wait(error, jobs[0])) is not error:
+            raise snooze from error
         raise
     finally:
         for job in jobs:

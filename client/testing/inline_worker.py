@@ -28,7 +28,13 @@ from timeball.client.handlers.context import ExecutionContext, RetryLater, Worke
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import check_importable
-from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
+from timeball.client.handlers.outcomes import (
+    encode_result,
+    failed,
+    is_final,
+    is_last_attempt,
+    original_error,
+)
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.hooks.registry import adopting
 from timeball.client.messages import (
@@ -281,7 +287,8 @@ class InlineWorker:
             outcomes = end_call(call, ended)
             self._outcomes |= outcomes
             undecided = [job for job in part if job.token not in outcomes]
-            part = search.next_call(undecided, diagnose(call, ended))
+            has_last_attempt = any(map(is_last_attempt, undecided))
+            part = search.next_call(undecided, diagnose(call, ended), has_last_attempt)
 
     async def _call(
         self, context: ExecutionContext, blocking: bool

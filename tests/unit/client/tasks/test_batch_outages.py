@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from support.tasks import batches
-from timeball.client import App, NonRetryable, Retry, Snooze, Worker
+from timeball.client import App, NonRetryable, Retry, RetryLater, Snooze, Worker
 from timeball.client.testing import RecordingCluster, VirtualCluster
 
 SECOND = timedelta(seconds=1)
@@ -95,6 +95,87 @@ async def test_bad_items_die_alone(size, bad, error):
     assert len(service.calls) <= 21 * len(bad)
 
 
+@pytest.mark.parametrize(
+    "error", [lambda n: RuntimeError(f"no user {n}"), lambda _: KeyError("id")]
+)
+async def test_last_attempt_searches_on_if_the_errors_point_to_items(error):
+    bad = set(range(24)) - {5, 13}
+
+    def error_for(items, _):
+        return next((error(item) for item in items if item in bad), None)
+
+    service = Service(24, error_for, retry=ONCE)
+    assert await service.run() == bad
+
+
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "options", "calls"),
+    [
+        (lambda _: RuntimeError("down"), {"retry": ONCE}, 5),
+        (lambda call: caused(RuntimeError(call), ConnectionRefusedError()), {"retry": ONCE}, 5),
+        (lambda call: caused(RuntimeError(call), http_error(502)), {"retry": ONCE}, 5),
+        (ConnectionRefusedError, {"retry_on": KeyError}, 5),
+        (RuntimeError, {"retry": Retry(max_attempts=2)}, 5 + 32),
+    ],
+)
+async def test_outage_in_the_last_attempt_costs_few_calls(error, options, calls):
+    service = Service(60, lambda _, call: error(call), **options)
+    await service.run()
+    assert len(service.calls) == calls
+
+
+async def test_item_that_is_not_retried_dies_alone_beside_a_429():
+    def error_for(items, _):
+        errors = [NonRetryable(), http_error(429, 1)]
+        return ExceptionGroup("requests", errors) if 3 in items else None
+
+    assert await Service(8, error_for).run() == {3}
+
+
+@pytest.mark.parametrize("size", [1, 9])
+async def test_being_told_to_wait_uses_no_attempt(size):
+    service = Service(size, lambda _, call: http_error(429, 60) if call < 4 else None, retry=ONCE)
+    assert not await service.run()
+    assert (service.calls, service.pauses) == (4 * [size], 3 * [60])
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("is_raised", [False, True])
+def test_inline_429_snoozes_without_the_failure_hook(size, is_raised):
+    app, failures = App("shop"), []
+    app.on_failure(failures.append)
+
+    @app.batch(size=3, retry=ONCE)
+    def store(numbers: list[int]) -> list[Exception | None]:
+        if is_raised:
+            raise http_error(429, 60)
+        return [http_error(429, 60) for _ in numbers]
+
+    with RecordingCluster(app) as cluster:
+        jobs = store.enqueue_many([(1,)] * size)
+        cluster.run_due()
+        assert ({job.state() for job in jobs}, failures) == ({"suspended"}, [])
+
+
+async def test_endless_429_uses_attempts_after_twelve_hours():
+    service = Service(2, lambda *_: http_error(429, 7 * 3_600), retry=ONCE)
+    with RecordingCluster(service.app, raise_errors=False) as cluster:
+        await service.task.aenqueue_many(service.items)
+        await cluster.arun_until_idle()
+    assert service.calls == [2, 2, 2]
+
+
+@pytest.mark.parametrize("own", [NonRetryable, lambda: RetryLater(SECOND)])
+async def test_function_may_answer_a_429_itself(own):
+    service = Service(2, lambda *_: caused(own(), http_error(429, 60)), retry=ONCE)
+    assert (await service.run(), service.calls) == ({0, 1}, [2])
+
+
 async def test_outage_that_begins_during_the_search_ends_it():
     service = Service(100, lambda _, call: None if call == 2 else Unknown(), retry=ONCE)
     assert len(await service.run()) == 99
@@ -162,3 +243,6 @@ async def test_process_tells_an_outage_from_bad_items():
             await cluster.run_until_idle()
             views = [await cluster.client().execution(job.id) for job in jobs]
             assert "".join(sorted(view.attempts[0].message for view in views)) == sizes
+        jobs = await batches.in_process.aenqueue_many([("throttled",)] * 9)
+        await cluster.advance(seconds=1)
+        assert {await job.state() for job in jobs} == {"suspended"}
