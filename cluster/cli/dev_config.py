@@ -1,7 +1,7 @@
 """Chooses the ports of `timeball dev`, and writes them to its configuration once they are free.
 
-It never moves to other ports unasked: the project's programs would still use the default ones, and
-so send their jobs to another project's cluster.
+It never moves to other ports unasked: programs that already run would still use the default ones,
+and so send their jobs to another project's cluster.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ def _require_free(ports: list[int], can_move: bool = True) -> None:
     for base in (base for base in bases if not _first_problem(_ports(base))):
         problem += (
             ". If another project's `timeball dev` has it, this project's jobs would go there. "
-            f"Stop that one, or pass `--base-port {base}`{'' if can_move else ' and a new --data'} "
-            f"and run this project's programs with TIMEBALL_URLS={','.join(urls_at(base))}"
+            f"Stop that one, or pass `--base-port {base}`{'' if can_move else ' and a new --data'}."
+            f" Programs in other directories then need TIMEBALL_URLS={','.join(urls_at(base))}"
         )
         break
     raise CommandFailed(problem, EXIT_CONFIG)

@@ -21,6 +21,7 @@ import click
 import uvloop
 from msgspec.structs import replace
 
+from timeball.client.api.connection import DEV_DIRECTORY, DEV_PORTS_FILE
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.cli.dev_config import (
     HTTP_PORT,
@@ -184,12 +185,14 @@ def dev(
     With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
     -- are passed to that worker.
     """
-    data = data or Path("timeball-data", "sample" if sample else "")
+    data = data or Path(DEV_DIRECTORY, "sample" if sample else "")
     config = data / "timeball.toml"
     try:
         prepare_config(config, base_port)
         (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
         cluster = LocalCluster(config, check_host=True)
+        ports = (f"{node.http.port}\n" for node in cluster.settings.nodes)
+        (data / DEV_PORTS_FILE).write_text("".join(ports), "ascii")
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
     companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
@@ -244,7 +247,9 @@ async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
         click.echo(f"  {name}  {cluster.url(name)}  pid {cluster.pid(name)}")
     click.echo(f"web UI: {cluster.urls[0]}/ui/")
     if set(cluster.urls).isdisjoint(urls_at(HTTP_PORT)):
-        click.echo("Programs look for a cluster on other ports. In their terminals, first run:")
+        data = cluster.config.parent.absolute()
+        outside = f" outside {data.parent}" if data.name == DEV_DIRECTORY else ""
+        click.echo(f"Programs{outside} look for a cluster on other ports. For them, first run:")
         click.echo(f"  export TIMEBALL_URLS={','.join(cluster.urls)}")
     click.echo(f"leader: {await cluster.leader(BOOT_S)}. Press Ctrl-C to stop.")
     watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]

@@ -10,6 +10,7 @@ import pytest
 
 from support.commands_on_files import contents, timeball
 from support.tasks.worker_programs import free_dev_port
+from timeball.client.api.connection import DEFAULT_URLS, resolve
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.cli import server
 from timeball.cluster.dev import local_cluster
@@ -48,6 +49,22 @@ def test_a_second_project_gets_a_remedy_that_works(dev, tmp_path, has_run_before
         assert f"TIMEBALL_URLS=http://127.0.0.1:{other}," in error
         assert dev("--base-port", other) == ports(other)
         assert dev() == ports(other)
+
+
+@pytest.mark.usefixtures("dev")
+def test_programs_find_the_dev_cluster_of_their_project(tmp_path, monkeypatch):
+    base, project = free_dev_port(), tmp_path / "second"
+    (project / "src" / "other" / "timeball-data").mkdir(parents=True)
+    monkeypatch.delenv("TIMEBALL_URLS", raising=False)
+    monkeypatch.chdir(project)
+    timeball("dev", "--base-port", base)
+    own = tuple(f"http://127.0.0.1:{base + n}" for n in range(3))
+    expected = {"..": DEFAULT_URLS, "src/other": DEFAULT_URLS, "src": own, ".": own}
+    for directory, urls in expected.items():
+        monkeypatch.chdir(project / directory)
+        assert resolve(None).urls == urls
+    (project / "timeball-data" / "ports").write_text("80@example.invalid")
+    assert resolve(None).urls == DEFAULT_URLS
 
 
 def test_new_ports_may_overlap_the_old_ones_and_keep_other_settings(dev, tmp_path):
