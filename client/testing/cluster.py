@@ -207,8 +207,18 @@ class VirtualCluster:
             from asgiref.sync import sync_to_async
 
             tasks = await sync_to_async(tasks_for_worker)(tasks)  # in the thread of the queries
-        worker = Worker(self.client(), tasks=tasks)
+        return await self._started(Worker(self.client(), tasks=tasks))
+
+    async def _started(self, worker: Worker) -> Worker:
+        """Start a worker, and wait for its declarations, unless they need time to pass."""
         worker.start()
+        ends = worker._declarer.wait_until_settled(), self._parts()[0].rest()
+        waits = [asyncio.create_task(end) for end in ends]
+        try:
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
         return worker
 
     async def _stop_lifespan(self) -> None:

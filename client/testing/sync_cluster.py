@@ -126,9 +126,7 @@ class SyncVirtualCluster:
         """
 
         async def begin() -> Worker:
-            worker = make(self._cluster.client())
-            worker.start()
-            return worker
+            return await self._cluster._started(make(self._cluster.client()))
 
         worker = self._run(begin())
         try:
