@@ -10,6 +10,7 @@ import inspect
 import sys
 import traceback
 from contextvars import ContextVar
+from itertools import takewhile
 
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages import MAX_DELAY_MS
@@ -56,7 +57,11 @@ def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
 
 
 def _is_in_coroutine() -> bool:
-    """A loop also counts as running while another greenlet runs it, as under Playwright."""
+    """A loop also counts as running while another greenlet runs it, as under Playwright.
+
+    The search ends at top-level code, because a notebook runs its cells from a coroutine.
+    """
     frames = traceback.walk_stack(sys._getframe(caller_level() - 1))
     flags = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-    return any(frame.f_code.co_flags & flags for frame, _ in frames)
+    codes = takewhile(lambda code: code.co_name != "<module>", (each.f_code for each, _ in frames))
+    return any(code.co_flags & flags for code in codes)

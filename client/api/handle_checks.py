@@ -7,10 +7,12 @@ import inspect
 import sys
 from functools import partial
 from types import FunctionType
-from typing import Any
+from typing import Any, TypeVar
 
 from timeball.client.messages import hints
 from timeball.client.runtime.mistakes import is_called_by_user, warn_of_mistake
+
+T = TypeVar("T")
 
 _POLLING_READS = 10
 _MAX_CALL_UNITS = 16
@@ -31,7 +33,8 @@ class _Status:
             return self
         fields = vars(handle)
         status = self._slot.__get__(handle) if self._slot else fields["status"]
-        if is_called_by_user():
+        # Debuggers and serializers read every field, without naming it.
+        if is_called_by_user() and "status" in sys._getframe(1).f_code.co_names:
             fields["status_reads"] = reads = fields.get("status_reads", 0) + 1
             is_news = status != "created" or fields.get("status_may_differ", lambda: False)()
             if reads >= _POLLING_READS or not is_news:
@@ -84,18 +87,19 @@ def explain_mistakes(*classes: type[Any]) -> None:
             setattr(cls, name, hints.explains_keywords(getattr(cls, name)))
 
 
-def refuse_await(method: str) -> None:
-    """Raise TypeError if the caller's caller is about to await a blocking method's handle.
+def unless_awaited(handle: T, method: str) -> T:
+    """Return a blocking method's handle. Raise TypeError if its caller is about to await it.
 
-    Python would raise it only once the job exists. The handle cannot have an `__await__` that
-    explains it, because frameworks await any return value that has one.
+    This only improves Python's own error, so a program that ignores it still gets its job. The
+    handle cannot have an `__await__` instead: frameworks await any return value that has one.
     """
     caller = sys._getframe(1).f_back
     if caller is None or not caller.f_code.co_flags & inspect.CO_COROUTINE:
-        return
+        return handle
     call, *rest = caller.f_code.co_code[caller.f_lasti :: 2][:_MAX_CALL_UNITS]
     if dis.opname[next(filter(None, rest), 0)] == "GET_AWAITABLE":  # 0 is an inline cache
-        text = f"{method}() blocks, and cannot be awaited; write await a{method}(...)"
+        text = f"{method}() has already run, and cannot be awaited; write await a{method}(...)"
         if dis.opname[call] != "CALL_FUNCTION_EX":  # which may be `await f(*map(enqueue, …))`
             raise TypeError(text)
         warn_of_mistake(text)
+    return handle

@@ -50,11 +50,13 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
             when = await self._before_expiry(waiting, when)
         if await self._set_time(waiting, when):
             return True
-        if await self._waiting(job_id) is None:
+        if (waiting := await self._waiting(job_id)) is None:
             return False
+        sooner = "run_now() after a snooze, or end_sleep()" if waiting.waiting_for else "run_now()"
         raise Conflict(
-            f"job {job_id} has already started, so it cannot get a new time: run_now() ends its "
-            "wait for a retry, and pause() holds it"
+            f"job {job_id} has already started, so it cannot get a new time. To run it sooner, "
+            f"call {sooner}. To run it later, call pause() and then resume(), or cancel() it and "
+            "enqueue it with a delay"
         )
 
     @facts.changes(of_handle=True)

@@ -111,6 +111,8 @@ class Parameters:
             raise TypeError(f"{self._task}: {error}{hint}") from None
         others = sent.pop(self._others_name, {})
         for name in others.keys() & START_OPTIONS:
+            if isinstance(others[name], str | None):
+                continue
             warn_of_mistake(
                 f"{self._task}: {name} is passed to the function, and does not delay the job; "
                 f"{START_OPTIONS[name]}, or give the function a parameter of that name"

@@ -6,7 +6,7 @@ from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from timeball.client.api.handle_checks import refuse_await
+from timeball.client.api.handle_checks import unless_awaited
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
@@ -65,9 +65,9 @@ class EnqueueMethods(Generic[P, R]):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
-        refuse_await("enqueue")
         try:
-            return _once(self).submit(self._sync_client(), *args, **kwargs)
+            handle = _once(self).submit(self._sync_client(), *args, **kwargs)
+            return unless_awaited(handle, "enqueue")
         except Unavailable as error:
             drop_frames(error)
             raise
@@ -94,8 +94,8 @@ class EnqueueMethods(Generic[P, R]):
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[SyncTaskJob[R]]: ...
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the calls and the result."""
-        refuse_await("enqueue_many")
-        return _once(self).submit_many(self._sync_client(), calls)
+        handle = _once(self).submit_many(self._sync_client(), calls)
+        return unless_awaited(handle, "enqueue_many")
 
     @overload
     async def aenqueue_many(
@@ -158,9 +158,9 @@ class EnqueueMethods(Generic[P, R]):
             KeyReused: A job of another task or queue has the key.
             Conflict: The job has too many unread messages.
         """
-        refuse_await("send_or_start")
         message = {"message_id": message_id, "value_type": value_type}
-        return _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
+        handle = _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
+        return unless_awaited(handle, "send_or_start")
 
     @overload
     async def asend_or_start(
@@ -214,8 +214,8 @@ class EnqueueMethods(Generic[P, R]):
         Raises:
             NotFound: There is no such job, it is no longer retained, or it is another task's.
         """
-        refuse_await("job")
-        return run_sync(find_job(self, job_id, blocking=True))
+        handle = run_sync(find_job(self, job_id, blocking=True))
+        return unless_awaited(handle, "job")
 
     @overload
     async def ajob(

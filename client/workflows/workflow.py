@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api.client import Client
-from timeball.client.api.handle_checks import explain_mistakes, refuse_await
+from timeball.client.api.handle_checks import explain_mistakes, unless_awaited
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
@@ -246,9 +246,9 @@ class Workflow(Generic[T_co]):
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
-        refuse_await("enqueue")
         client = destination.enqueuing_sync_client(self._connection, self._app)
-        return self.submit(client, idempotency_key=idempotency_key)
+        handle = self.submit(client, idempotency_key=idempotency_key)
+        return unless_awaited(handle, "enqueue")
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
         """Like `enqueue`, for async code. It uses `current_client`."""
@@ -265,9 +265,11 @@ class Workflow(Generic[T_co]):
             NotFound: There is no such run, it is no longer retained, or it is another workflow's.
             ValueError: This workflow has no name.
         """
-        refuse_await("job")
         client = run_sync(self._find(workflow_id, blocking=True))
-        return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
+        handle: SyncWorkflowRun[T_co] = SyncWorkflowRun(
+            workflow_id, "created", partial(self.result, client), client
+        )
+        return unless_awaited(handle, "job")
 
     async def ajob(self, workflow_id: str, /) -> WorkflowRun[T_co]:
         """Like `job`, for async code."""

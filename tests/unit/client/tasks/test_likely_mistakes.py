@@ -2,11 +2,13 @@
 
 import asyncio
 import copy
+import inspect
 import warnings
 from contextlib import contextmanager
 from datetime import timedelta
 from unittest import mock
 
+import msgspec
 import pytest
 
 from timeball import App, Every, Retry, RetryLater, Snooze, Workflow, current_execution, task
@@ -154,3 +156,26 @@ async def test_error_filter_fails_the_test_although_a_worker_retries_the_job(tim
     async with Worker(timeball_cluster.client(), tasks=[impatient]):
         with pytest.raises(UsageWarning), mistakes.reporting_to_test(has_workers=True):
             await (await impatient.aenqueue()).result()
+
+
+@pytest.mark.filterwarnings("error")
+async def test_blocking_wait_in_a_notebook_does_not_warn(timeball_immediate):
+    cell = {"send": send}
+    exec("greeting = send.enqueue().result()", cell)  # as a kernel does, from a coroutine
+    assert cell["greeting"] == "hello ann"
+
+
+def test_text_named_like_a_delay_does_not_warn(timeball_immediate):
+    @task
+    def render(**fields: str) -> str:
+        return fields["eta"]
+
+    assert render.enqueue(eta="tomorrow").result() == "tomorrow"
+
+
+def test_serializing_a_handle_does_not_warn(timeball_recording):
+    job, run = send.enqueue(), Workflow(send.step()).enqueue()
+    assert "created" in repr(job)
+    assert "created" in repr(run)
+    assert msgspec.to_builtins(job)["status"] == dict(inspect.getmembers(job))["status"]
+    assert run == copy.copy(run)

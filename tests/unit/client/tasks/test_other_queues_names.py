@@ -159,14 +159,14 @@ async def test_async_handles_and_workflows_give_the_same_hints(timeball_recordin
             handle.get()
 
 
-async def test_awaited_enqueue_is_refused_before_it_creates_a_job(timeball_recording):
+async def test_awaited_enqueue_gives_the_spelling_and_loses_no_job(timeball_recording):
     with pytest.raises(TypeError, match=r"await aenqueue\("):
         await send.enqueue(to="ann")
     with pytest.raises(TypeError, match=r"await aenqueue_many\("):
         await send.enqueue_many([("ann",)])
     with pytest.raises(TypeError, match=r"await aenqueue\("):
         await Workflow(send.step()).enqueue()
-    assert not list(timeball_recording.client().jobs())
+    assert len(list(timeball_recording.client().jobs())) == 3
 
 
 @pytest.mark.filterwarnings("ignore::timeball.client.UsageWarning")

@@ -51,6 +51,17 @@ async def test_moved_job_runs_once_at_its_new_time(cluster):
     assert len(runs) == 1
 
 
+async def test_same_delay_counts_from_each_call_and_keeps_the_idempotency_key(cluster):
+    keyed = work.with_options(delay=MINUTE, idempotency_key="reminder")
+    job = await keyed.aenqueue()
+    for _ in range(3):
+        await cluster.advance(seconds=40)
+        assert await job.reschedule(delay=MINUTE)
+    again = await keyed.aenqueue()
+    assert (again.job_id, runs) == (job.job_id, [])
+    assert await again.result(wait=2 * MINUTE) == 1
+
+
 async def test_running_job_is_not_moved(cluster):
     job = await work.aenqueue("slow")
     await cluster.advance(seconds=1)
@@ -79,7 +90,7 @@ async def test_due_job_keeps_its_place_and_can_be_postponed(cluster):
 async def test_run_now_ends_a_backoff_or_a_snooze(cluster, how):
     job = await work.aenqueue(how)
     await cluster.advance(seconds=1)
-    with pytest.raises(Conflict, match="run_now"):
+    with pytest.raises(Conflict, match=r"run_now.*pause.*resume"):
         await job.reschedule(delay=DAY)
     assert await job.run_now()
     assert await job.result(wait=MINUTE) == 2
@@ -91,6 +102,8 @@ async def test_run_now_does_not_end_a_sleep(cluster):
     await cluster.advance(seconds=10)
     with pytest.raises(Conflict, match="end_sleep"):
         await job.run_now()
+    with pytest.raises(Conflict, match="end_sleep"):
+        await job.reschedule(delay=DAY)
     await cluster.client().end_sleep(job.id)
     assert await job.result(wait=MINUTE) == 2
 
