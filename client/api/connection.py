@@ -11,21 +11,19 @@ import os
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from yarl import URL
 
 from timeball.client.messages.validation import decode_text
+from timeball.client.runtime.dev_ports import project_urls
 from timeball.client.runtime.mistakes import caller_level
 from timeball.client.transport.flow import Secret
 from timeball.client.transport.tls import TrustStore
 
 DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
 """The addresses of `timeball dev`."""
-DEV_DIRECTORY, DEV_PORTS_FILE = "timeball-data", "ports"
-"""Where `timeball dev` records its HTTP ports for the programs of its project."""
 MAX_URLS = 32
 MAX_KEY_FILE_BYTES = 16 * 1024
 
@@ -106,24 +104,13 @@ def resolve(
     elif key is not None:  # any local user could be listening on the default ports
         raise ValueError(_KEY_WITHOUT_URLS)
     else:
-        bases = _project_urls() or list(DEFAULT_URLS)
+        bases = project_urls() or list(DEFAULT_URLS)
     trust = _trust_store(ca_file, environ)
     if key is not None:
         _warn_if_unencrypted(bases)
     return ConnectionSettings(
         tuple(bases), key, trust, urls is None and not listed, urls is not None
     )
-
-
-def _project_urls() -> list[str]:
-    """Return the URLs that this user's `timeball dev` has recorded here, or in a parent."""
-    with suppress(OSError, ValueError, StopIteration):
-        here = Path.cwd()
-        data = next(filter(Path.is_dir, (each / DEV_DIRECTORY for each in (here, *here.parents))))
-        if os.name == "posix" and data.stat().st_uid == os.getuid():
-            ports = (data / DEV_PORTS_FILE).read_text("ascii").split()
-            return parse_urls([f"http://127.0.0.1:{int(port)}" for port in ports])
-    return []
 
 
 def completed(given: ConnectionSettings, chosen: ConnectionSettings) -> ConnectionSettings:

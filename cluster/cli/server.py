@@ -21,7 +21,7 @@ import click
 import uvloop
 from msgspec.structs import replace
 
-from timeball.client.api.connection import DEV_DIRECTORY, DEV_PORTS_FILE
+from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.cli.dev_config import (
     HTTP_PORT,
