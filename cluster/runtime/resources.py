@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import os
 import resource
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
+
+from timeball._allocator import return_large_blocks, use_one_arena
 
 MIB: Final = 1024 * 1024
 _BASE_BYTES: Final = 128 * MIB
@@ -20,7 +21,6 @@ _STATE_PCT: Final = 40
 _MAX_BUFFER_BYTES: Final = 128 * MIB
 _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _MAPPED_BYTES: Final = 4 * MIB
 """A buffer of this size is returned to the system as soon as it is freed."""
 YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
@@ -126,17 +126,10 @@ def _lines(path: Path) -> list[str]:
 
 
 def configure_malloc() -> None:
-    """Keep glibc from holding memory that is not in use. Call it before any thread starts.
-
-    By default glibc raises its thresholds to the largest buffer so far, and so keeps several copies
-    of a large execution for each thread. It also reserves 64 MiB of address space for each thread.
-    """
-    with contextlib.suppress(AttributeError, OSError):
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * _MAPPED_BYTES)
-        if any(_process_limits(Path("/"))):
-            mallopt(_M_ARENA_MAX, 1)
+    """Keep glibc from holding memory that is not in use. Call it before any thread starts."""
+    return_large_blocks(_MAPPED_BYTES)
+    if any(_process_limits(Path("/"))):
+        use_one_arena()
 
 
 def configure_gc() -> None:

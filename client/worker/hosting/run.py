@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, nullcontext
 from typing import Any
 
+from timeball._allocator import is_malloc_configured, return_large_blocks
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.current import configured_middleware, working_with
@@ -20,7 +21,6 @@ from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.runtime.logs import LogFormat
 from timeball.client.tasks import App, Task
-from timeball.client.worker.hosting.allocator import return_large_blocks
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import (
     Source,
@@ -153,7 +153,8 @@ def run_worker(
     probe = Probe() if health else None
     if server is not None:
         server.probe = probe
-    return_large_blocks()
+    if not is_malloc_configured():
+        return_large_blocks(min_bytes=8 * 1024 * 1024)
     process = WorkerProcess(parent, timeouts, probe)
     process.reloads = reload
 

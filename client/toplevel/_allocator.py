@@ -1,0 +1,38 @@
+"""Keeps glibc from holding unused memory in workers and nodes, which share no other package."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_USER_SETTINGS = {"MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_", "GLIBC_TUNABLES"}
+
+
+def is_malloc_configured() -> bool:
+    """Return whether the environment has settings for the allocator."""
+    return not _USER_SETTINGS.isdisjoint(os.environ)
+
+
+def return_large_blocks(min_bytes: int) -> None:
+    """Return blocks of this size to the system as soon as they are freed.
+
+    By default glibc raises that size to the largest block so far, up to 32 MiB. Each thread then
+    keeps several copies of a large value.
+    """
+    _set_option(_M_MMAP_THRESHOLD, min_bytes)
+    _set_option(_M_TRIM_THRESHOLD, 2 * min_bytes)  # the ratio that glibc itself uses
+
+
+def use_one_arena() -> None:
+    """Keep each new thread from reserving 64 MiB of address space."""
+    _set_option(_M_ARENA_MAX, 1)
+
+
+def _set_option(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError, AttributeError):  # another C library
+            import ctypes
+
+            ctypes.CDLL(None).mallopt(option, value)
