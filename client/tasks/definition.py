@@ -458,7 +458,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return bool(
             self.options.keys() & {"idempotency_key", "request_id", "debounce"}
             or isinstance(self.declared_options.get("schedule"), Recurring)
-            or needs_preparing(self)
+            or self._hooks.before_enqueue
             or (self.app and self.app.create_middleware)
         )
 

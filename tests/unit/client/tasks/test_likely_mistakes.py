@@ -63,6 +63,13 @@ def test_status_points_to_state(source, timeball_immediate):
     assert job.state() == "succeeded"
 
 
+def test_status_also_warns_when_traces_are_propagated(timeball_immediate, monkeypatch):
+    job = send.enqueue()
+    monkeypatch.setattr("timeball.client.hooks.enqueue.PROPAGATORS", [dict])
+    with warns_once(r"state\(\)"):
+        assert job.status == "created"
+
+
 async def test_handles_can_still_be_mocked():
     blocking, awaited = (mock.create_autospec(x, instance=True) for x in (SyncTaskJob, TaskJob))
     blocking.state.return_value = awaited.state.return_value = "dead"
