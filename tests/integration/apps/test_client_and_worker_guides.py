@@ -18,7 +18,7 @@ def test_scripts_print_what_the_guide_shows(start, shared_cluster, tmp_path):
         if action == "save":
             samples.save({name: text}, tmp_path)
         else:
-            script = start(sys.executable, name)
+            script = start(sys.executable, name, PYTHONSAFEPATH="")  # it imports `tasks`
             assert script.wait(100) == 0
             assert re.search(".*".join(map(re.escape, text.split("…"))), script.log.read_text())
     with SyncClient(shared_cluster.urls) as client:
