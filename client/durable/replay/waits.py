@@ -415,6 +415,8 @@ class Waits:
         """Repeat an earlier interruption, or suspend, as soon as the branches have come to rest."""
         decision = self._decision
         if decision.has_ended or decision.is_made or self._context.is_interrupted:
+            for outcome in self.sequencer.waiting.values():
+                wake(outcome.woken)  # its turn may never come, and it may be shielded
             return
         is_busy = self._in_flight or (self._staying and not self._leaving)
         if self.sequencer.is_moving or not (self._parked or self._threads.blocked):

@@ -522,4 +522,12 @@ RULES = (
         "",
         ["test_a_patch_after_the_last_call_of_an_expired_block_keeps_its_answer"],
     ),
+    Mutant(
+        "interrupted-replay-keeps-outcomes-waiting",
+        "An outcome stops waiting for its release when its run is interrupted.",
+        "client/durable/replay/waits.py::Waits._watch",
+        "wake(outcome.woken)",
+        "pass",
+        ["test_a_shielded_call_that_waits_for_its_turn_ends_when_the_lease_is_lost"],
+    ),
 )

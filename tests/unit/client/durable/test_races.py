@@ -11,6 +11,7 @@ from support.tasks.time_limits import expires, stored_limit, wrapped_timeout
 from timeball.client import (
     ChildFailed,
     Client,
+    LeaseLost,
     NonRetryable,
     TaskFailed,
     Unavailable,
@@ -387,3 +388,23 @@ async def test_a_replay_waits_for_slow_work_that_cancels_a_call_before_a_time_li
     async with started(body) as execution:
         await execution.result()
         assert not (await execution.view()).warnings
+
+
+async def test_a_shielded_call_that_waits_for_its_turn_ends_when_the_lease_is_lost():
+    shielded = []
+
+    async def body(run):
+        async def second():
+            await run.sleep("second", MINUTE)
+
+        shielded.append(asyncio.create_task(second()))
+        if len(shielded) == 2:
+            await asyncio.sleep(0)
+            run.lose("its lease has expired")
+        else:
+            await run.checkpoint("first", after, 1, "first")
+        await asyncio.shield(shielded[-1])
+
+    async with started(body):
+        await asyncio.sleep(61)
+        assert isinstance(shielded[1].exception(), LeaseLost)
