@@ -111,6 +111,7 @@ class CallRunner:
             create,
         )
         self.patches = Patches(self._context, self._table, self.time_limits, self._waits)
+        self.time_limits.on_entry = self.patches.note_entry
         self.acquisitions = Acquisitions(
             self._run,
             self._context,

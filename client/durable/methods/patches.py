@@ -9,6 +9,9 @@ Outcomes are replayed in order (see `recorded_order`), so this holds across asyn
 unless one waits outside a durable call and lags behind. That does not matter to a branch that has
 got further than in any earlier run. Any other is warned about if no stored call of its own follows.
 An answer never waits and bypasses the sequencer, so adding or removing a patch changes no race.
+
+Entering a time limit has no recorded order. The `call_hash` of its deadline is its *position*
+instead, which identifies the previous call or limit of its branch. 0 means that it is unknown.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+import zlib
 from contextvars import ContextVar
 
 from timeball.client.durable.observed.branches import Task, current_branch, is_alone, root_of
@@ -27,7 +31,7 @@ from timeball.client.durable.replay.time_limits import TimeLimits
 from timeball.client.durable.replay.waits import Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import Checkpoint, digest_of
-from timeball.client.messages.internal_records import ENQUEUED, FAILED, PATCH, TRIED
+from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, FAILED, PATCH, TRIED
 from timeball.client.transport.scopes import current_loop
 
 _CHECK_S, _CATCH_UP_S = 0.005, 5.0
@@ -36,6 +40,8 @@ _REACHED: ContextVar[tuple[object, int]] = ContextVar("timeball_reached", defaul
 """The call of the handler, and the highest place in the table that this branch has replayed."""
 _AHEAD: ContextVar[object] = ContextVar("timeball_ahead", default=None)
 """The call of the handler, if this branch has seen an outcome that no earlier run has seen."""
+_PREVIOUS: ContextVar[str] = ContextVar("timeball_previous", default="")
+"""The name of this branch's latest durable call or deadline."""
 _DOUBTED: ContextVar[tuple[str, ...]] = ContextVar("timeball_doubted", default=())
 """The patches that were False in this branch since it last made a stored call."""
 
@@ -80,12 +86,25 @@ class Patches:
 
     def note_call(self, name: str) -> None:
         """Record that the current branch makes a durable call."""
+        _PREVIOUS.set(name)
         if (place := self._places.get(name)) is not None:
             self._reached = max(self._reached, place)
             _REACHED.set((self, max(self._reached_in_branch(), place)))
             if self._doubted:
                 self._doubted -= set(self._doubted if _is_only_branch() else _DOUBTED.get())
                 _DOUBTED.set(())
+
+    def note_entry(self, deadline: DurableCall, has_ended: bool) -> None:
+        """Record that the current branch enters a time limit.
+
+        What is stored before a deadline precedes its block, unless a deploy has put the block
+        around stored calls. The deadline then has no position, or another one.
+        """
+        if (stored := self._table.stored.get(deadline.name)) is None:
+            deadline.call_hash = 0 if has_ended or self._has_passed() else _position()
+        elif stored.call_hash == _position():
+            self.note_call(deadline.name)
+        _PREVIOUS.set(deadline.name)
 
     def note_outcome(self, name: str, task: Task | None) -> None:
         """Record that the current branch sees the outcome of a call."""
@@ -166,10 +185,20 @@ class Patches:
                 ]
             while unmade and unmade[-1][1] in self._time_limits.made:
                 unmade.pop()
-            if unmade and unmade[-1][0] > reached and _AHEAD.get() is not self:
+            is_behind = unmade and unmade[-1][0] > reached and _AHEAD.get() is not self
+            if is_behind and not self._are_limits_of_others(unmade, reached):
                 return True
         has_changes = enqueues is None or enqueues.has_unmatched  # None until the first change
         return has_changes and any(x.name.startswith(ENQUEUED) for x in delivered[reached + 1 :])
+
+    def _are_limits_of_others(self, unmade: list[tuple[int, str]], reached: int) -> bool:
+        """Whether this branch has just entered a limit, and only those of other branches follow."""
+        previous, limits = _PREVIOUS.get(), self._time_limits
+        if not previous.startswith(DEADLINE) or self._places.get(previous) != reached:
+            return False
+        later = (limits.delivered[at] for at, x in unmade if at > reached and x not in limits.made)
+        maybe_own = 0, _position()
+        return all(x.name.startswith(DEADLINE) and x.call_hash not in maybe_own for x in later)
 
     def _has_thread_passed(self) -> bool:
         """Threads have no recorded order, so the others first replay what they can.
@@ -191,6 +220,10 @@ class Patches:
             return False
         finally:
             del self._asking[thread]
+
+
+def _position() -> int:
+    return 1 + zlib.crc32(ascii(_PREVIOUS.get()).encode())
 
 
 def _is_only_branch() -> bool:

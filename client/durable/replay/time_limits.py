@@ -87,6 +87,8 @@ class TimeLimits:
         self.context, self.interruptions, self.waits = context, interruptions, waits
         self.delivered = list(table.stored.values())
         self.made = interruptions.made
+        self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
+        """Gets each deadline before it is written, and whether its block has finished before."""
         self._may_block_loop = writer.may_block_loop
         self._create = create
         self._names = UsedNames()
@@ -109,7 +111,9 @@ class TimeLimits:
         self.interruptions.unfound.discard(call.name)
         if not blocking and (task := asyncio.current_task()) is not None:
             self.interruptions.timers_around(call.name, task)  # a replay names them alike
-        if ENDED_PREFIX + key in self.table.stored:
+        has_ended = ENDED_PREFIX + key in self.table.stored
+        self.on_entry(call, has_ended)
+        if has_ended:
             return ""
         stored = self.table.stored.get(call.name)
         if stored is None or call.name in self.interruptions.cancelled:

@@ -326,3 +326,72 @@ async def test_a_patch_after_the_last_call_of_an_expired_block_keeps_its_answer(
     async with started(body) as execution:
         await execution.result()
     assert answers == [True, True]
+
+
+@pytest.mark.parametrize("is_other_later", [False, True])
+async def test_a_crash_on_entering_a_limit_does_not_hide_a_patch(code, is_other_later):
+    crashes, entering = ["its worker has died"], asyncio.Event()
+
+    async def other(run):
+        await code.do("draft")
+        await entering.wait()
+        async with run.timeout("other", HOUR):
+            await asyncio.sleep(5)
+
+    async def posting(run, root):
+        if crashes:
+            await asyncio.sleep(1)
+            entering.set()
+            if not is_other_later:
+                await asyncio.sleep(1)
+        async with run.timeout("posting", HOUR):
+            if crashes:
+                run.lose(crashes.pop())
+                root.cancel()
+            await code.post()
+
+    async def body(run):
+        await asyncio.gather(other(run), posting(run, asyncio.current_task()))
+
+    code.version = 2
+    async with started(body) as execution:
+        await execution.result()
+        assert "moderate" in code.done
+        assert not (await execution.view()).warnings
+
+
+@pytest.mark.parametrize("has_call", [False, True])
+async def test_old_code_that_has_gone_on_in_a_limit_has_passed_its_patch(code, has_call):
+    async def posting(run):
+        async with run.timeout("outer", HOUR):
+            answer = await code.is_new()
+            if has_call:
+                await code.do("publish")
+            async with run.timeout("inner", HOUR):
+                if code.version == 1:
+                    code.version = 2
+                    raise OSError("try again")
+        return answer
+
+    async def body(run):
+        return await asyncio.gather(posting(run), code.do("other"))
+
+    async with started(body) as execution:
+        assert await execution.result() == [False, None]
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_a_limit_that_a_deploy_puts_around_a_stored_call_does_not_hide_it(code, is_moved):
+    async def body(run):
+        is_first = code.version == 1
+        async with nullcontext() if is_first else run.timeout("work", HOUR):
+            answer = code.version == 3 and await run.patched("moderate")
+            await code.do("publish")
+            async with run.timeout("work", HOUR) if is_first and is_moved else nullcontext():
+                if code.version < 3:
+                    code.version += 1
+                    raise OSError("try again")
+        return answer
+
+    async with started(body) as execution:
+        assert await execution.result() is False
