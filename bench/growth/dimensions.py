@@ -112,7 +112,7 @@ DIMENSIONS: Final = {
     "requires": Dimension(requires, 10_000),
     "concurrency-keys": Dimension(concurrency_keys, 20_000),
     "limit-keys": Dimension(limit_keys, 100_000),
-    "serial-limit-keys": Dimension(serial_limit_keys, 3_000, max_cpu_ratio=12.0),
+    "serial-limit-keys": Dimension(serial_limit_keys, 9_000, max_cpu_ratio=12.0),
     "partition-keys": Dimension(partition_keys, 50_000),
     "tags": Dimension(tags, 50_000),
     "workers": Dimension(workers, 5_000),
