@@ -8,12 +8,12 @@ from typing import Any, TypedDict, TypeVar, Unpack
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import log_warnings, paginate
+from timeball.client.api.base import log_warnings, paginate, read_call
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Time, instant
-from timeball.client.errors import InvalidRequest, NotFound, TimeballError
+from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request, in_batches
 
@@ -104,11 +104,11 @@ class DeadLetterCalls(ExecutionCalls):
         """
         options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
 
-        async def send(batch: object) -> list[messages.Replayed]:
+        async def send(batch: object, timeout_ms: int) -> list[messages.Replayed]:
             body = encode_request({"execution_ids": batch, **options})
             call = HttpCall("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
-                response = await self._call(call)
+                response = await self._call(call, timeout_ms)
             log_warnings(response.warnings)
             return response.results
 
@@ -118,29 +118,43 @@ class DeadLetterCalls(ExecutionCalls):
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
         """Delete dead executions. Returns one result per id, in order."""
 
-        async def send(batch: object) -> list[messages.Purged]:
+        async def send(batch: object, timeout_ms: int) -> list[messages.Purged]:
             body = encode_request({"execution_ids": batch})
             call = HttpCall("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
-            return (await self._call(call)).results
+            return (await self._call(call, timeout_ms)).results
 
         return await self._for_letters(execution_ids, send)
 
     async def _for_letters(
-        self, ids: Sequence[str], send: Callable[[object], Awaitable[list[R]]]
+        self, ids: Sequence[str], send: Callable[[object, int], Awaitable[list[R]]]
     ) -> list[R]:
-        """Send ids in batches. An id from before its job was rescheduled stands for the new one."""
+        """Send ids in batches. An id from before its job was rescheduled stands for the new one.
+
+        Following such ids gets only the time that their batch has left.
+        """
         results: list[R] = []
         for batch in in_batches([await self._letter_id(each) for each in ids]):
-            results += await send(batch)
-        for index, result in enumerate(results):
-            if result.status == "unknown" and (moved := await self._moved_to(result.execution_id)):
-                [results[index]] = await send([moved])
+            by_ms = self._policy.now_ms() + self.timeout_ms
+            for result in await send(batch, self.timeout_ms):
+                is_unknown = result.status == "unknown"
+                if is_unknown and (moved := await self._moved_to(result.execution_id, by_ms)):
+                    results += await send([moved], max(1, by_ms - self._policy.now_ms()))
+                else:
+                    results.append(result)
         return results
 
-    async def _moved_to(self, given: str) -> str:
+    async def _moved_to(self, given: str, by_ms: int) -> str:
+        """Return the id that has replaced this one, or "" if none is found in time."""
+
+        def read(path: str) -> Awaitable[messages.ExecutionView]:
+            call = read_call(path, messages.ExecutionView, self._freshness("applied", 0))
+            return self._call(call, max(1, by_ms - self._policy.now_ms()))
+
+        if self._policy.now_ms() >= by_ms:
+            return ""
         try:
-            found = await self.execution(given)
-        except (NotFound, InvalidRequest):
+            found = await self._following(given, read)
+        except TimeballError:  # raising would lose the results of the other ids
             return ""
         return "" if found.origin or found.execution_id == given else found.execution_id
 
