@@ -134,7 +134,7 @@ class CallRunner:
             try:
                 surplus = self.time_limits.name_if_surplus()
                 call.name = surplus or self._names.number(call, branch, self._has_stored_end)
-                self.time_limits.made.add(call.name)
+                self._interruptions.note_made(call.name)
                 if self._decision.error is None:  # else the task has left the path of its replay
                     self._changes.note_call(call, inputs)
                     self.agent_runs.note_call(call, branch)

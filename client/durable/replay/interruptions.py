@@ -121,6 +121,8 @@ class Interruptions:
         self._named: Counter[str] = Counter()
         self._new_cancellations: list[_Cancellation] = []
         self._new_expiries: dict[str, list[str]] = {}
+        self._made_after: dict[str, str] = {}
+        """By the name of a call, the latest of `_new_expiries` when it was made."""
         self._delivered, self._began_s = dict(self._table.stored), self._clock()
         self.unfound = {name for name in self._delivered if name.startswith(DEADLINE)}
         """The stored deadlines that no limit of this run has claimed."""
@@ -140,6 +142,12 @@ class Interruptions:
             self._watched.popitem()[1].cancel()
 
     # --- recording ---------------------------------------------------------------------------
+
+    def note_made(self, name: str) -> None:
+        """Record that the handler makes a call."""
+        self.made.add(name)
+        if self._new_expiries:
+            self._made_after[name] = next(reversed(self._new_expiries))
 
     def note_cancelled(self, call: DurableCall, task: object) -> None:
         """Record that a call of an asyncio task or a thread has ended with a cancellation."""
@@ -179,24 +187,33 @@ class Interruptions:
 
         An error that is not stored is retried, and so are the calls that a task group has cancelled
         because of it. An unrelated branch does not go on from those.
+
+        A replay lets a limit expire once it has made the calls that are stored before the expiry.
+        So a call that the expiry has caused, as in a `finally` block, is stored after it.
         """
-        if self._new_cancellations:
-            due, kept = list[DurableCall](), []
-            for each in self._new_cancellations:
-                if has_open_errors and not branches.is_ordered(each.task, each.tick, branch):
-                    kept.append(each)
-                else:
-                    due.append(each.call)
-            self._new_cancellations = kept
-            for start in range(0, len(due), _NAMES_PER_VALUE):
-                calls = due[start : start + _NAMES_PER_VALUE]
-                dropped = [x.name for x in calls if x.kind == "receive" or x.takes_limits]
-                names = [call.name for call in calls]
-                self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
+        if not self.has_unqueued:
+            return
+        due: dict[str, list[DurableCall]] = {}
+        cancellations, self._new_cancellations = self._new_cancellations, []
+        for each in cancellations:
+            if has_open_errors and not branches.is_ordered(each.task, each.tick, branch):
+                self._new_cancellations.append(each)
+            else:
+                due.setdefault(self._made_after.get(each.call.name, ""), []).append(each.call)
+        self._made_after.clear()
+        self._queue_cancelled(due.get("", ()))
         while self._new_expiries:
             enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
             others = [name for name in enclosed if name not in self.cancelled]
             self._table.add_value_fact(EXPIRED + timer, others)
+            self._queue_cancelled(due.get(timer, ()))
+
+    def _queue_cancelled(self, cancelled: Sequence[DurableCall]) -> None:
+        for start in range(0, len(cancelled), _NAMES_PER_VALUE):
+            calls = cancelled[start : start + _NAMES_PER_VALUE]
+            dropped = [x.name for x in calls if x.kind == "receive" or x.takes_limits]
+            names = [call.name for call in calls]
+            self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
 
     def queue_withdrawals(self, made: Collection[str]) -> None:
         """Before a restart: give back the messages of the receives that have not returned."""

@@ -363,6 +363,14 @@ RULES = (
         ["test_a_limit_holds_if_a_skipped_request_changes_its_first_call"],
     ),
     Mutant(
+        "clean-up-precedes-its-expiry",
+        "A call that an expiry has caused is stored after it, so a replay does not wait for it.",
+        f"{INTERRUPTIONS}.note_made",
+        "if self._new_expiries:",
+        "if False:",
+        ["test_a_replay_does_not_wait_for_a_call_that_the_expiry_has_caused"],
+    ),
+    Mutant(
         "loser-of-first-takes-no-number",
         "The losers of a `first` in an expired block take their numbers in a replay too.",
         "client/durable/replay/time_limits.py::TimeLimit._stored_while_open",

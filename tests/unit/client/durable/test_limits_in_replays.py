@@ -184,3 +184,29 @@ async def test_a_replay_that_gets_further_in_an_expired_block_repeats_no_item():
     async with started(body) as execution:
         await execution.result()
         assert [x async for x in execution.job.stream("news", follow=False)] == ["expired"]
+
+
+async def test_a_replay_does_not_wait_for_a_call_that_the_expiry_has_caused():
+    left_s = []
+
+    async def body(run):
+        async def branch():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await run.checkpoint("clean up", bool)  # anyio cancels this too
+
+        async def block():
+            await run.checkpoint("begin", bool)
+            async with anyio.create_task_group() as group:
+                group.start_soon(branch)
+
+        began_s = asyncio.get_running_loop().time()
+        assert await expires(stored_limit, 120, block)
+        left_s.append(asyncio.get_running_loop().time() - began_s)
+        await run.sleep("replay", HOUR)
+
+    async with started(body) as execution:
+        await execution.result()
+        assert not (await execution.view()).warnings
+    assert left_s[1] < 1
