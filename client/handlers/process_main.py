@@ -20,7 +20,6 @@ import logging
 import multiprocessing
 import os
 import pickle
-import signal
 import sys
 import threading
 import time
@@ -57,6 +56,7 @@ from timeball.client.handlers.log_capture import (
 )
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
+from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Delivery, Suspension
@@ -138,16 +138,12 @@ def serve(pipe: Connection) -> None:
     multiprocessing.current_process().daemon = False  # else multiprocessing refuses children
     # A service manager signals every process of the service: the worker drains, and its handlers
     # with it. A function rather than SIG_IGN, which programs started from here would inherit.
-    previous = {n: signal.signal(n, lambda *_: None) for n in (signal.SIGINT, signal.SIGTERM)}
-
-    def after_fork() -> None:
-        pipe.close()  # else the worker would not notice a crash of this process
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
+    for number in STOP_SIGNALS:
+        install_stop_handler(number, lambda *_: None)
     if hasattr(os, "register_at_fork"):
+        # A child that kept the pipe open would hide a crash of this process from the worker.
         os.set_inheritable(pipe.fileno(), False)
-        os.register_at_fork(after_in_child=after_fork)
+        os.register_at_fork(after_in_child=pipe.close)
     capture_log_records()
     child = _Child(pipe)
     with use_client(child.client):

@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 
 from timeball.client.handlers.context import NonRetryable, RetryLater, post
 from timeball.client.handlers.error_groups import is_only, leaves
+from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_handler
 
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-_KILLED = frozenset(code for number in _SIGNALS for code in (-number, 128 + number))
+_KILLED = frozenset(code for number in STOP_SIGNALS for code in (-number, 128 + number))
 """The return codes of a process that one of them has ended, directly or under a shell."""
 _CTRL_C_S = 2.0
 """For this long after SIGINT, any error may come from a subprocess that has received it too."""
@@ -36,7 +36,7 @@ def on_stop_signal(
         yield
         return
     if not _callbacks:
-        for number in _SIGNALS:
+        for number in STOP_SIGNALS:
             _install(asyncio.get_running_loop(), number)
     _callbacks.append((callback, at_once))
     try:
@@ -50,14 +50,14 @@ def on_stop_signal(
 
 def hold_stop_signals() -> None:
     """Before `exec` in this thread: keep signals pending, and also those that have arrived."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     for number in list(_received_s):
         signal.pthread_kill(threading.get_ident(), number)
 
 
 def release_stop_signals() -> None:
     """Undo `hold_stop_signals`, once the new program handles them."""
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
 def is_caused_by_signal(error: BaseException) -> bool:
@@ -92,4 +92,4 @@ def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> None:
             variables.copy().run(post, loop, callback)
 
     variables = contextvars.copy_context()
-    signal.signal(number, handle)
+    install_stop_handler(number, handle)

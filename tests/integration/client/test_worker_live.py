@@ -120,6 +120,20 @@ async def test_a_process_task_may_use_multiprocessing(shared_cluster, queue):
             assert (await client.wait(job.execution_id, wait_ms=60_000)).result == [1, 4, 9]
 
 
+@pytest.mark.parametrize("run_in", ["thread", "process"])
+async def test_a_task_can_terminate_a_child_that_it_has_forked(shared_cluster, queue, run_in):
+    program = Path(__file__).with_name("worker_handlers.py")
+    command = [sys.executable, program, ",".join(shared_cluster.urls), queue]
+    async with Client(shared_cluster.urls) as client:
+        job = await client.create(queue=queue, retry=ONCE)
+        with subprocess.Popen([*command, "terminate_forked_child", run_in]) as worker:  # noqa: ASYNC220
+            try:
+                view = await client.wait(job.execution_id, wait_ms=60_000)
+            finally:
+                worker.terminate()
+    assert (view.result, worker.returncode) == (-signal.SIGTERM, 0)
+
+
 async def test_a_killed_worker_leaves_no_child_and_its_unstarted_jobs_all_run(
     shared_cluster, queue, tmp_path
 ):

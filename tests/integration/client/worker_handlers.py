@@ -50,10 +50,19 @@ def square_in_pool(context):
         return pool.map(square, context.payload)
 
 
-async def work(urls, queue):
+def terminate_forked_child(context):
+    """Do what the end of `with Pool()` does, before the child has had time to start."""
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+    child.start()
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+
+async def work(urls, queue, handler="start_children", run_in="process"):
     async with Client(urls) as client:
-        options = {"run_in": "process", "concurrency": 1, "prefetch": 5, "lease_ms": 4_000}
-        await Worker(client, queue, start_children, **options).run()
+        options = {"run_in": run_in, "concurrency": 1, "prefetch": 5, "lease_ms": 4_000}
+        await Worker(client, queue, globals()[handler], **options).run()
 
 
 if __name__ == "__main__":
