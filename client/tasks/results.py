@@ -54,6 +54,8 @@ from timeball.client.tasks.replies import Asking, SyncAsking
 from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 
 _RELAY_WAIT_MS = 100
+_POLLS_OF_A_WAIT = 3
+"""A task that finds a job scheduled this often is waiting for it."""
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -146,11 +148,15 @@ def warn_if_blocking(task: str, queue: str, wait_ms: Duration) -> None:
     """Warn a running task that waits for a result from its own queue, whose slots it may fill."""
     context = calling_execution()
     if context and context.queue == queue and duration_ms(wait_ms, "wait_ms") > 0:
-        context.warn(
-            f"the task holds a slot while it waits for the result of {task!r} from its own queue. "
-            "If all slots wait like this, that job never runs. Use `await run.wait_for(name, job)` "
-            "or `run.sync.wait_for(name, job)`, which frees the slot"
-        )
+        _warn_of_held_slot(context, task)
+
+
+def _warn_of_held_slot(context: Any, task: str) -> None:
+    context.warn(
+        f"the task holds a slot while it waits for the result of {task!r} from its own queue. "
+        "If all slots wait like this, that job never runs. Use `await run.wait_for(name, job)` "
+        "or `run.sync.wait_for(name, job)`, which frees the slot"
+    )
 
 
 class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
@@ -219,7 +225,17 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             return "dead"
         if execution.state == "leased":  # a short task ends before it is marked as running
             return "running"
+        if execution.shown_state == "scheduled":
+            self._warn_if_polling(execution)
         return cast("JobState", execution.shown_state)
+
+    def _warn_if_polling(self, execution: ExecutionView) -> None:
+        """Like `warn_if_blocking`. A durable task may free its slot between two polls."""
+        context = calling_execution()
+        if context and context.queue == execution.queue and context.durable is None:
+            vars(self)["polls"] = polls = vars(self).get("polls", 0) + 1
+            if polls == _POLLS_OF_A_WAIT:
+                _warn_of_held_slot(context, execution.task)
 
     async def _progress(self) -> Any:
         try:

@@ -148,6 +148,26 @@ def test_fixture_issues_the_warnings_of_an_execution(timeball_immediate):
         waits_for_its_own_queue.enqueue()
 
 
+@task
+async def polls_a_job(looks: int, pause: str = "plain", queue: str = "default") -> None:
+    job = await send.with_options(queue=queue, delay=HOUR).aenqueue()
+    for _ in range(looks):
+        assert await job.state() == "scheduled"
+        if pause == "durable":
+            await current_execution().sleep("pause", timedelta(minutes=1))
+
+
+def test_task_that_polls_a_job_of_its_own_queue_warns(timeball_immediate):
+    with warns_once("holds a slot"):
+        polls_a_job.enqueue(5)
+
+
+@pytest.mark.filterwarnings("error::timeball.client.UsageWarning")
+@pytest.mark.parametrize("arguments", [(2,), (5, "durable"), (5, "plain", "mail")])
+def test_look_at_a_job_that_cannot_keep_it_from_running_is_silent(timeball_immediate, arguments):
+    assert polls_a_job.enqueue(*arguments).result() is None
+
+
 def test_error_filter_fails_the_test_but_not_the_job(timeball_immediate):
     with pytest.raises(UsageWarning, match="holds a slot"), mistakes.reporting_to_test():
         result = waits_for_its_own_queue.enqueue().result()
