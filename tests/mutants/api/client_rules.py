@@ -248,4 +248,12 @@ RULES = (
         "masker = None",
         ["test_worker_masks_errors_and_logs"],
     ),
+    Mutant(
+        "forked-child-outlives-sigterm",
+        "A child that a task forks does not inherit the worker's handler of SIGTERM.",
+        "client/handlers/stop_handlers.py::_reset",
+        "signal.getsignal(number) is handler",
+        "False",
+        ["test_a_task_can_terminate_a_child_that_it_has_forked"],
+    ),
 )
