@@ -104,6 +104,7 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
             "the backup has no archive" if settings.archive.enabled else "archive.enabled is false",
         )
     _warn(settings, state)
+    _warn_of_new_keys(info, state)
     _warn_of_removed_nodes(settings, info)
     click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
 
@@ -132,6 +133,18 @@ def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
         click.echo(
             f"Warning: up to {left:,} dead letters that had left memory were not restored, "
             f"because {reason}.",
+            err=True,
+        )
+
+
+def _warn_of_new_keys(info: BackupInfo, state: StateMachine) -> None:
+    """A job's key derives from its id, and any unfinished job may go on to create others."""
+    if state.list_unfinished((0, 0), sys.maxsize, limit=info.jobs).items:
+        click.echo(
+            "Warning: a child, workflow step or other job that was created after the backup, and "
+            "is now created again, gets a new `run.idempotency_key`. So that key does not keep it "
+            "from repeating its effect. To check such jobs first, stop the workers before you "
+            "start the nodes.",
             err=True,
         )
 

@@ -148,3 +148,13 @@ def test_restore_warns_about_conditions_that_would_keep_jobs_from_running(run, l
     assert result.exit_code == 0
     assert "repair-time" in result.stderr
     assert "such as 'mail'" in result.stderr
+
+
+@pytest.mark.parametrize("has_unfinished", [False, True])
+def test_restore_warns_of_new_idempotency_keys_if_a_job_is_unfinished(run, log, has_unfinished):
+    log.cancel(log.create())
+    if has_unfinished:
+        log.create()
+    result = run(backup_of(log.machine))
+    assert result.exit_code == 0
+    assert ("gets a new `run.idempotency_key`" in result.stderr) == has_unfinished
