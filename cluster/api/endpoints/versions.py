@@ -100,12 +100,18 @@ async def move_runs(call: ApiCall) -> messages.RunsMoved:
     target = checked_version(body.to, "to")
     if source.partition("@")[0] != target.partition("@")[0]:
         raise InvalidRequest.at("to", f"must be a version of the same app as {source}")
-    moved = 0
+    moved, warnings = 0, _warnings(call, target)
     if source != target and root is not None:
         moved = await _move_with_children(call, root, source, target)
     elif source != target:
         moved = await _move_all(call, source, target)
-    return messages.RunsMoved(moved, _warnings(call, target))
+        leftovers = (await find_leftovers(call.services)).get(source, {})
+        if left := sum(each.count for queue, each in leftovers.items() if call.may_use(queue)):
+            warnings.append(
+                f"{source} keeps the jobs that no active version can run ({left:,}). They are not "
+                "pinned, so they cannot be moved: let its workers finish them, or cancel them"
+            )
+    return messages.RunsMoved(moved, warnings)
 
 
 def _pinned_run(call: ApiCall, execution_id: str) -> Execution:

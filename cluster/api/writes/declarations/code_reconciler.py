@@ -258,6 +258,7 @@ class CodeReconciler:
             if known.name in self._names:
                 continue
             job = self._reconciler.owned_job(known.name, messages.CODE_OWNER)
+            subject = _removal_of(known).subject
             if known.queue not in own:
                 if job is not None and self._may_be_left_behind(known, job, own):
                     steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
@@ -266,7 +267,7 @@ class CodeReconciler:
             elif job is not None:
                 if self._body.prune:
                     steps += self.plan_removal(known.name)
-                else:
+                elif self._rule.may_advise_removal(subject, app_of_module(module)):
                     detail = f"{module} no longer declares it, but its job still runs"
                     steps.append(_leave(known.name, "undeclared", job, detail))
         return steps

@@ -90,6 +90,7 @@ async def _restore(call: ApiCall, version: str, variants: list[Variant]) -> _Out
         except (InvalidRequest, NotFound, msgspec.DecodeError) as error:
             result = DeclarationResult(name, "refused", detail=str(error))
         if result is not None:
+            call.services.unapplied.pop(variant.subject, None)
             results.append(msgspec.structs.replace(result, name=f"{kind} {name}"))
     refused = (one for one in results if one.status == "refused")
     return results, [f"{one.name} is not as {version} declares it: {one.detail}" for one in refused]

@@ -55,14 +55,14 @@ async def reconcile_limits(
                 continue
             if body.prune or not known.has_limits:
                 results.append(await declare_queue(rule, queue, known.app, DEFAULT_QUEUE_SETTINGS))
-            else:
+            elif rule.may_advise_removal(("queue", queue, queue), known.app):
                 detail = f"app {known.app!r} no longer declares it, but its limits still apply"
                 results.append(DeclarationResult(queue, "undeclared", detail=detail))
         if body.limits is not msgspec.UNSET:
             results += [
                 await declare_limit(rule, x.name, x.app, allowance_of(call, x)) for x in body.limits
             ]
-            results += _undeclared_limits(call, body.apps, {one.name for one in body.limits})
+            results += _undeclared_limits(rule, body.apps, {one.name for one in body.limits})
         return results
 
 
@@ -154,15 +154,18 @@ def _obstacle(rule: Precedence, level: int) -> str:
 
 
 def _undeclared_limits(
-    call: ApiCall, apps: tuple[str, ...], declared: set[str]
+    rule: Precedence, apps: tuple[str, ...], declared: set[str]
 ) -> list[DeclarationResult]:
     """A prune deletes none: jobs may still name them, and their keys' settings would be lost."""
     return [
         DeclarationResult(
             f"limit {name}", "undeclared", detail=f"app {app!r} no longer declares it"
         )
-        for name, known in call.services.state.limits.definitions.items()
-        if (app := known.app) in apps and name not in declared and call.may_use_limit(name)
+        for name, known in rule.call.services.state.limits.definitions.items()
+        if (app := known.app) in apps
+        and name not in declared
+        and rule.call.may_use_limit(name)
+        and rule.may_advise_removal(("limit", name, ""), app)
     ]
 
 

@@ -105,9 +105,7 @@ class Precedence:
             return messages.DeclarationResult(name, "refused", detail=detail) if is_held else None
         known = self._state.declarations.versions
         owners = known.declaring(app, subject, current.fingerprint) if version else ()
-        later = [
-            x for x in owners if known.rank(x) < known.rank(version) and not self._is_draining(x)
-        ]
+        later = self._later_owners(subject, app)
         if later:
             author, waits = f"version {min(later, key=known.rank)}", is_held
         elif (
@@ -124,6 +122,20 @@ class Precedence:
             f"{author} has {'changed' if current.fingerprint else 'removed'} it; {_UNTIL_RELEASED}"
         )
         return messages.DeclarationResult(name, "superseded", detail=detail) if waits else None
+
+    def may_advise_removal(self, subject: Subject, app: str) -> bool:
+        """Old code lacks what later code has added, which is no reason to remove that."""
+        if self._is_draining(self._versions.get(app, "")):
+            return False
+        return self.force or not (self._later_owners(subject, app) and self.is_held(subject))
+
+    def _later_owners(self, subject: Subject, app: str) -> list[str]:
+        """Return the active versions after the request's that declare what is in effect."""
+        known, version = self._state.declarations.versions, self._versions.get(app, "")
+        owners = known.declaring(app, subject, in_effect(self._state, subject).fingerprint)
+        return [
+            x for x in owners if known.rank(x) < known.rank(version) and not self._is_draining(x)
+        ]
 
     def is_held(self, subject: Subject) -> bool:
         """Return whether code that agrees with the declaration in effect may still be running."""

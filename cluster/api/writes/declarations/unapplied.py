@@ -1,7 +1,8 @@
 """Remembers which of the workers' declarations are not in effect, for the attention list.
 
 Only the leader knows them. Workers repeat their declarations, so a new leader learns them again,
-and one that no worker has repeated for `HOLD_S` is forgotten.
+and one that no worker has repeated for `HOLD_S` is forgotten. Those of a draining version are not
+meant to be in effect, so they are left out.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ def reports_unapplied(subjects_of: Callable[[Any], Subjects]) -> Callable[[_With
         @wraps(handler)
         async def declare(call: ApiCall) -> SchedulesDeclared:
             body = call.body()
-            subjects = {} if body.dry_run else subjects_of(body)
+            draining = call.services.state.draining_versions
+            is_draining = body.versions and all(one in draining for one in body.versions)
+            subjects = {} if body.dry_run or is_draining else subjects_of(body)
             try:
                 declared = await handler(call, body)
             except (Conflict, InvalidRequest, NotFound, PermissionDenied) as error:

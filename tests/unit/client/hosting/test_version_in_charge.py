@@ -1,6 +1,7 @@
 """Whose declarations apply while the versions of an app are deployed, drained and resumed."""
 
 import asyncio
+from datetime import timedelta
 
 import msgspec
 import pytest
@@ -346,3 +347,58 @@ async def test_key_records_only_what_it_could_declare_or_what_is_in_effect():
     namesake.task(name="other", queue="other")(lambda: None)
     await apply(nodes.client(await nodes.create_key("far", "admin", queues=["other"])), namesake)
     assert known.order == {"shop": ("shop@1",)}
+
+
+async def unapplied(api):
+    return [one.title for one in (await api.findings()).findings if "not in effect" in one.title]
+
+
+async def test_attention_list_does_not_ask_to_resume_a_draining_version(api):
+    old = release("1", 1)
+    await run_workers(api, old, release("2", 2))
+    await api.drain_version("shop@1")
+    await run_workers(api, old)
+    assert await unapplied(api) == []
+
+
+async def test_rollback_ends_the_findings_about_what_it_has_restored(api):
+    old = release("1", 1)
+    await run_workers(api, old, release("2", 2), old)
+    assert len(await unapplied(api)) == 4
+    await api.resume_version("shop@1")
+    assert await unapplied(api) == []
+
+
+@pytest.mark.parametrize("is_draining", [False, True])
+async def test_only_the_later_version_is_told_to_remove_what_it_lacks(api, caplog, is_draining):
+    def with_own(version):
+        app = release(version, 1)
+        app.limit(f"own-{version}", max_concurrency=1)
+        app.task(name=f"own-{version}", schedule=Every(interval_ms=HOUR_MS))(lambda: None)
+        app.task(name="mail", queue=f"own-{version}")(lambda: None)
+        app.task(name="sms", queue="own-2")(lambda: None)
+        app.queue(f"own-{version}", max_concurrency=1)
+        return app
+
+    def undeclared():
+        return [text for text in caplog.messages if "no longer declares" in text]
+
+    await run_workers(api, with_own("1"), with_own("2"))
+    assert len(undeclared()) == 2
+    assert all("own-1" in text for text in undeclared())
+    caplog.clear()
+    if is_draining:
+        await api.drain_version("shop@1")
+    await run_workers(api, with_own("1"))
+    assert undeclared() == []
+
+
+async def test_move_says_that_it_leaves_the_jobs_that_only_the_draining_version_can_run(api):
+    bad = release("2", 2)
+    added = bad.task(name="added")(lambda: None)
+    async with Worker(api, tasks=release("1", 1)), Worker(api, tasks=bad):
+        await asyncio.sleep(1)
+        await api.drain_version("shop@2")
+        await added.with_options(delay=timedelta(hours=1)).aenqueue()
+        [warning] = (await api.move_runs(version="shop@2", to="shop@1")).warnings
+    assert warning.startswith("shop@2 keeps the jobs that no active version can run (1)")
