@@ -46,7 +46,8 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
             instant(run_at, "run_at")  # refuses a naive one
         if (waiting := await self._waiting(job_id)) is None:
             return False
-        if waiting.expires_at:
+        # One that waits for the earlier job of its key has its expiry only after that.
+        if waiting.expires_at or (waiting.waiting_for and not waiting.attempts):
             when = await self._before_expiry(waiting, when)
         if await self._set_time(waiting, when):
             return True

@@ -226,11 +226,12 @@ class Scheduler(SchedulerHooks):
         """Yield the executions due by `until_ms`, per due time; none while any is overdue."""
         first_ms = self._wheel.next_expiry()
         if first_ms is not None and first_ms > now_ms:
+            level = self._state.level
             for due_ms in range(first_ms, until_ms + 1):
                 instant = [
                     item
                     for item in self._wheel.at(due_ms)
-                    if type(item) is Execution and _may_lease_ahead(item)
+                    if type(item) is Execution and _may_lease_ahead(item, level)
                 ]
                 if gates := self.ready.without_room.gates:
                     instant = [one for one in instant if one.job.queue not in gates]
@@ -275,7 +276,11 @@ class Scheduler(SchedulerHooks):
         blocker = self._state.debounce_blocker(execution)
         if blocker is not None or self.expirer.watch(execution, now_ms):
             return True
-        if execution.is_paused and execution.job.options.hold_key and not waits(execution):
+        if (
+            execution.is_paused
+            and execution.job.options.hold_key
+            and not waits(execution, self._state.level)
+        ):
             self.limits.order.add(execution)
         return execution.is_paused
 
@@ -286,7 +291,7 @@ class Scheduler(SchedulerHooks):
         and touches the job whenever its timetable advances or stops. An occurrence that passes both
         rules and starts a workflow is proposed here, and never becomes ready.
         """
-        if waits(execution):
+        if waits(execution, self._state.level):
             return True
         if is_undecided(execution, now_ms, self._settings.catch_up_grace_ms):
             self._undecided[execution.job] = execution
@@ -557,7 +562,7 @@ class Scheduler(SchedulerHooks):
             self._wakeup = self._timers.call_later(delay_ms, self._tick)
 
 
-def _may_lease_ahead(execution: Execution) -> bool:
+def _may_lease_ahead(execution: Execution, level: int) -> bool:
     """Whether a worker may have an execution once it is due, whatever is submitted until then."""
     job = execution.job
     if execution.table is not None and (execution.suspended or execution.is_paused):
@@ -567,7 +572,7 @@ def _may_lease_ahead(execution: Execution) -> bool:
         return False
     if job.recurrence is None:
         return options is NO_OPTIONS or options.debounce is None
-    return options.workflow is None and not waits(execution)
+    return options.workflow is None and not waits(execution, level)
 
 
 def _items(buckets: Iterable[tuple[int, Sequence[Item]]]) -> Iterator[Item]:

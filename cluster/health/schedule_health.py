@@ -109,7 +109,9 @@ class ScheduleJudge:
                     if (step := self._state.job(job_id)) is not None:
                         candidates += self._state.executions_of(step)
             for each in candidates:
-                is_due = each.state is ExecutionState.SCHEDULED and not waits(each)
+                is_due = each.state is ExecutionState.SCHEDULED and not waits(
+                    each, self._state.level
+                )
                 if is_due and not each.is_paused and self._now_ms - each.due_ms >= LATE_MS:
                     yield each
 
@@ -140,7 +142,7 @@ class ScheduleJudge:
         self, job: Job, recurrence: Recurrence
     ) -> Iterator[tuple[HealthStatus, str]]:
         """Find an intended wait of the run that holds up the others, or of a job that it awaits."""
-        first = first_in_line(job)
+        first = first_in_line(job, self._state.level)
         if first is None or not (first.is_paused or self._held_up(job, recurrence)):
             return
         diagnosis = self._diagnosis()
@@ -157,7 +159,7 @@ class ScheduleJudge:
         last = _last_outcome(job, recurrence)
         skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
         delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
-        if skips or any(each is not running and waits(each) for each in delayed):
+        if skips or any(each is not running and waits(each, self._state.level) for each in delayed):
             return f"A run began {format_duration(took_ms)} ago, and holds up later ones"
         return ""
 

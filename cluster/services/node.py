@@ -30,6 +30,7 @@ from timeball.cluster.runtime.inline_future import InlineFuture
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
+from timeball.cluster.services.inbox_waits import InboxWaits
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, Subject
@@ -119,6 +120,7 @@ class Services:
     views: DerivedViews = field(default_factory=lambda: DerivedViews(time.monotonic))
     """Receives the failures of what is only derived from the state."""
     cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
+    inbox_waits: InboxWaits = field(default_factory=InboxWaits)
     declaration_holds: Holds = field(default_factory=Holds)
     unapplied: dict[Subject, tuple[Finding, bool, float]] = field(default_factory=dict)
     """See `api.writes.declarations.unapplied`."""

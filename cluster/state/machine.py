@@ -195,6 +195,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if operation.current < feature_levels.WAIT_RULES <= operation.level:
         replies.wake_stranded(store)
         deadlocks.fail_existing_cycles(store)
+    if operation.current < feature_levels.KEY_HOLDERS_FIRST <= operation.level:
+        deadlocks.reorder_lines(store)
     _start_features(store)
     return True
 
@@ -377,9 +379,11 @@ class StateMachine(StateReader):
         """Return the unfinished executions whose end or reply an execution waits for."""
         return waits.awaited_executions(self._store, execution)
 
-    def is_stuck_behind(self, waiting: Execution, other: Execution) -> bool:
+    def is_stuck_behind(
+        self, waiting: Execution, other: Execution, polled: deadlocks.Polled
+    ) -> bool:
         """Return whether `waiting` cannot go on before `other` does."""
-        return deadlocks.is_stuck_behind(self._store, waiting, other)
+        return deadlocks.is_stuck_behind(self._store, waiting, other, polled)
 
     def has_room_for_version(self) -> bool:
         """Return whether the name of another version of an app can be recorded."""

@@ -173,7 +173,7 @@ class Driver:
             assert origin_of(found) is expected.origin
             assert found.reason == expected.reason
             assert (
-                waits(found)
+                waits(found, machine.level)
                 == (found.state is ExecutionState.SCHEDULED and bool(model.ahead(expected)))
                 or found.state is not ExecutionState.SCHEDULED
             )

@@ -265,7 +265,7 @@ def _touch_first_in_line(store: Store, job: Job, ended: Execution | None = None)
     # The level decides because the number of touched records sets the pace of retention.
     if job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL:
         return
-    _give_turn(store, first_in_line(job), ended)
+    _give_turn(store, first_in_line(job, store.level), ended)
 
 
 def _give_turn(store: Store, first: Execution | None, ended: Execution | None) -> None:

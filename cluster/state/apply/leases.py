@@ -152,7 +152,7 @@ def _lease(
 ) -> bool:
     execution = store.execution_to_change(job_id, nominal_ms)
     now_ms = store.log_time_ms
-    if execution is None or execution.state is not _SCHEDULED or waits(execution):
+    if execution is None or execution.state is not _SCHEDULED or waits(execution, store.level):
         return False
     if execution.is_paused or (
         store.deadlines.times and deadlines.cancel_if_overdue(store, execution)

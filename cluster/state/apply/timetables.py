@@ -212,9 +212,9 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     skip_expired_of(store, recurrence)  # expired occurrences must not block this one
     if execution.state is not _SCHEDULED:
         return
-    place = place_in_line(execution)
-    line = sorted(recurrence.live.values(), key=place_in_line)
-    ahead = [other for other in line if place_in_line(other) < place]
+    place = place_in_line(execution, store.level)
+    line = sorted(recurrence.live.values(), key=lambda one: place_in_line(one, store.level))
+    ahead = [other for other in line if place_in_line(other, store.level) < place]
     # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
     behind = [other for other in line[len(ahead) + 1 :] if origin_of(other) is Origin.TRIGGER]
     if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:

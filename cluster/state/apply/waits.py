@@ -125,7 +125,7 @@ def waits_of(store: Store, execution: Execution) -> Iterator[Wait]:
     if turn is WaitKind.DEBOUNCE:
         yield Wait(turn, store.debounced.blocker_of(execution))
     elif turn is WaitKind.OVERLAP:
-        yield Wait(turn, timetables.first_in_line(execution.job))
+        yield Wait(turn, timetables.first_in_line(execution.job, store.level))
     else:  # a predecessor is stored like a call
         yield from (wait_of(store, call) for call in pending_calls(execution))
 
@@ -155,7 +155,7 @@ def _turn_of(store: Store, execution: Execution) -> WaitKind | None:
     if store.debounced.blocker_of(execution) is not None:
         return WaitKind.DEBOUNCE
     is_due = execution.due_ms <= store.log_time_ms
-    return WaitKind.OVERLAP if is_due and timetables.waits(execution) else None
+    return WaitKind.OVERLAP if is_due and timetables.waits(execution, store.level) else None
 
 
 def delays_deadline(store: Store, execution: Execution) -> bool:

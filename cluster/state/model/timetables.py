@@ -2,7 +2,8 @@
 
 An occurrence is active from its due time until it ends, including retries. A job's occurrences form
 a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
-time. Unless the overlap rule is `allow`, only the first in line may be leased.
+time. Among those that are not leased, any that hold their concurrency key come first, because the
+others need that key. Unless the overlap rule is `allow`, only the first in line may be leased.
 
 The history is bounded, and has the nominal times that have no execution record. Consecutive times
 with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
@@ -26,18 +27,19 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.schema.bounds import HISTORY_KEPT
 from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.feature_levels import KEY_HOLDERS_FIRST
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 
 
-def waits(execution: Execution) -> bool:
+def waits(execution: Execution, level: int) -> bool:
     """Return whether a scheduled occurrence is blocked by another occurrence of its job."""
     recurrence = execution.job.recurrence
     if recurrence is None or len(recurrence.live) < 2 or recurrence.timetable.overlap == ALLOW:
         return False
-    place = place_in_line(execution)
-    return any(place_in_line(other) < place for other in recurrence.live.values())
+    place = place_in_line(execution, level)
+    return any(place_in_line(other, level) < place for other in recurrence.live.values())
 
 
 def is_planned(execution: Execution, now_ms: int) -> bool:
@@ -47,17 +49,20 @@ def is_planned(execution: Execution, now_ms: int) -> bool:
     return is_ahead and is_recurring and origin_of(execution) is Origin.TIMETABLE
 
 
-def first_in_line(job: Job) -> Execution | None:
+def first_in_line(job: Job, level: int) -> Execution | None:
     """Return the occurrence that runs first; None if there is none or overlap is allowed."""
     recurrence = job.recurrence
     if recurrence is None or not recurrence.live or recurrence.timetable.overlap == ALLOW:
         return None
-    return min(recurrence.live.values(), key=place_in_line)
+    return min(recurrence.live.values(), key=lambda one: place_in_line(one, level))
 
 
-def place_in_line(execution: Execution) -> tuple[int, int, int, int]:
+def place_in_line(execution: Execution, level: int) -> tuple[int, int, int, int]:
     """Return an execution's sort key in the line. It is unique within a job."""
     began = 1 if execution.resumes else 2 if execution.token else 3
+    holds_key = execution.table is not None and execution.table.holds_key
+    if not (holds_key and level >= KEY_HOLDERS_FIRST):
+        began += 3
     rank = began if execution.state is _SCHEDULED else 0
     return rank, execution.due_ms, execution.sequence, execution.nominal_ms
 

@@ -147,3 +147,6 @@ VERSIONED_DECLARATIONS: Final = 16  # the order of an app's versions, and what e
 BOUNDED_LIMITS: Final = 16  # the keys of named limits have a share of the budget
 UNLIMITED_CLEANUPS: Final = 16  # a clean-up passes the named limits of its job
 KEPT_ARGUMENTS: Final = 16  # an ended run of a schedule keeps those that made its checkpoints
+
+KEY_HOLDERS_FIRST: Final = 17  # a run that holds its concurrency key leads its schedule's line
+DEBOUNCED_RUN_NOW: Final = 17  # it ends a backoff, even before the time to which the job was moved

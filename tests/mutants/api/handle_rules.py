@@ -71,7 +71,7 @@ RULES = (
         "job-moved-past-its-expiry",
         "A job is not moved to a time at which it would be skipped.",
         "client/api/rescheduling.py::RescheduleCalls.reschedule",
-        "if waiting.expires_at:",
+        "if waiting.expires_at or (waiting.waiting_for and not waiting.attempts):",
         "if False:",
         ["test_job_is_not_moved_past_its_expiry"],
     ),

@@ -91,7 +91,7 @@ RULES = (
         "overlapping-occurrence-is-ready",
         "An occurrence that the overlap policy blocks is not ready.",
         f"{SCHEDULER}::Scheduler._is_held_back",
-        "if waits(execution):",
+        "if waits(execution, self._state.level):",
         "if False:",
         ["test_occurrence_blocked_by_overlap_is_not_in_the_ready_queue"],
     ),

@@ -109,7 +109,7 @@ ONE_AT_A_TIME = (
         "two-of-a-job-are-leased",
         "Unless overlap is allowed, two executions of a job are never leased at a time.",
         f"{LEASES}::_lease",
-        "execution.state is not _SCHEDULED or waits(execution)",
+        "execution.state is not _SCHEDULED or waits(execution, store.level)",
         "execution.state is not _SCHEDULED",
         ["test_exclusive_overlap_policies_never_lease_two_occurrences_at_once"],
     ),
@@ -120,6 +120,14 @@ ONE_AT_A_TIME = (
         "2 if execution.token else 3",
         "3",
         ["test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot"],
+    ),
+    Mutant(
+        "replay-overtakes-the-key-holder",
+        "An occurrence that holds its concurrency key never waits for one that needs that key.",
+        f"{OVERLAP}::place_in_line",
+        "holds_key and level >= KEY_HOLDERS_FIRST",
+        "False",
+        ["test_a_replayed_run_of_a_schedule_goes_after_the_run_that_holds_the_key"],
     ),
     Mutant(
         "overlap-slot-is-not-passed-on",

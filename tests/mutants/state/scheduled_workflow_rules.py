@@ -21,7 +21,7 @@ RULES = (
         "run-starts-out-of-turn",
         "A run does not start while the overlap rule holds it back.",
         f"{SCHEDULED}::_start_run",
-        " or waits(execution)",
+        " or waits(execution, store.level)",
         "",
         ONCE,
     ),

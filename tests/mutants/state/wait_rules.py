@@ -100,6 +100,22 @@ RULES = (
         ["test_request_with_a_time_limit_or_a_reply_is_part_of_no_cycle"],
     ),
     Mutant(
+        "waits-for-inboxes-form-no-cycle",
+        "Jobs that wait for room in each other's inboxes do not wait for ever.",
+        "cluster/api/endpoints/durable/outside.py::_refuse_deadlock",
+        "waits.note_refusal(asker, asked)",
+        "pass",
+        ["test_ask_fails_if_jobs_wait_for_room_in_each_others_inboxes"],
+    ),
+    Mutant(
+        "busy-asker-counts-as-a-deadlock",
+        "An asker that has another wait is part of no cycle of full inboxes.",
+        "cluster/services/inbox_waits.py::InboxWaits.note_refusal",
+        " and not _has_pending_call(asker)",
+        "",
+        ["test_asks_go_on_waiting_if_another_branch_will_clear_the_inbox"],
+    ),
+    Mutant(
         "asker-gets-no-copy",
         "A task gets a reply that the asked job has dropped.",
         "cluster/api/endpoints/durable/requests.py::send_request",

@@ -170,7 +170,7 @@ def _followers_differ() -> list[Patch]:
 
 def _none_waits() -> list[Patch]:
     """Neither the leader nor the state enforces the overlap rule."""
-    return [(timetables.waits, "__code__", (lambda _execution: False).__code__)]
+    return [(timetables.waits, "__code__", (lambda _execution, _level: False).__code__)]
 
 
 def _limits_forgotten() -> list[Patch]:

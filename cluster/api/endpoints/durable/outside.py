@@ -8,6 +8,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter
@@ -138,9 +139,15 @@ async def deliver(
 
 def _refuse_deadlock(call: ApiCall, asked: Execution) -> None:
     """A task waits for room in an inbox, unless the error lacks the reason `INBOX_FULL`."""
-    state = call.services.state
-    asker = state.execution(*call.identity(preferred_asker(call.request)[0]))
-    if asker is not None and state.is_stuck_behind(asked, asker):
+    state, waits = call.services.state, call.services.inbox_waits
+    asker_id, token = preferred_asker(call.request)
+    if (asker := state.execution(*call.identity(asker_id))) is None:
+        return
+    if token == asker.token and call.may(permissions.WORK):
+        waits.note_refusal(asker, asked)
+    # While the asker may still make room in its own inbox, no wait for room closes a cycle.
+    polled = partial(waits.recipient_of, state)
+    if state.is_stuck_behind(asked, asker, polled if polled(asker) else lambda _: None):
         raise Conflict(
             f"deadlock: the inbox of execution {_id_of(asked)} is full, and it waits for the asking"
             " task, directly or through other jobs; let it receive its messages first"

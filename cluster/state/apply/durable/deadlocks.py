@@ -8,7 +8,7 @@ which kinds of wait count.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
@@ -26,6 +26,9 @@ from timeball.cluster.state.schema.definitions import BUFFER_ONE, AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
 from timeball.cluster.state.schema.feature_levels import WAIT_RULES
 from timeball.cluster.state.store import Store
+
+Polled = Callable[[Execution], Execution | None]
+"""Returns the execution in whose inbox another needs room. Only the leader knows such waits."""
 
 _MAX_STEPS: Final = 20_000
 _MAX_DEPTH: Final = 64
@@ -52,6 +55,14 @@ def fail_existing_cycles(store: Store) -> None:
             fail_deadlocked_calls(store, waiter)
 
 
+def reorder_lines(store: Store) -> None:
+    """Have the leader reconsider the lines whose order changes with `KEY_HOLDERS_FIRST`."""
+    for job_id, _ in store.durable.keys.holders_in(set(store.queues)):
+        job = store.jobs.get(job_id)
+        if job is not None and job.recurrence is not None:
+            store.touched.extend(job.recurrence.live[at] for at in sorted(job.recurrence.live))
+
+
 def check_reconfigured(store: Store) -> None:
     """A lower limit for the keys of a queue may close cycles among their holders."""
     if store.level >= WAIT_RULES:
@@ -66,7 +77,7 @@ def check_changed(store: Store, jobs: Iterable[Job]) -> None:
         return
     ahead: dict[Execution | None, None] = {}
     for job in jobs:
-        ahead[first_in_line(job)] = None
+        ahead[first_in_line(job, store.level)] = None
         for identity in store.durable.keys.holders_of(job.queue, job.options.concurrency_key):
             ahead[store.execution(*identity)] = None
     for other in ahead:
@@ -74,9 +85,9 @@ def check_changed(store: Store, jobs: Iterable[Job]) -> None:
             fail_deadlocked_calls(store, other)
 
 
-def is_stuck_behind(store: Store, waiting: Execution, other: Execution) -> bool:
+def is_stuck_behind(store: Store, waiting: Execution, other: Execution, polled: Polled) -> bool:
     """Return whether a wait of `other` for `waiting` would close a cycle. This changes nothing."""
-    return _Search(store, other).is_stuck(waiting)
+    return _Search(store, other, polled).is_stuck(waiting)
 
 
 def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
@@ -103,20 +114,26 @@ def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
 class _Search:
     """A depth-first search. Beyond its bounds, an execution counts as not stuck."""
 
-    def __init__(self, store: Store, start: Execution) -> None:
-        self._store = store
+    def __init__(self, store: Store, start: Execution, polled: Polled = lambda _: None) -> None:
+        self._store, self._polled = store, polled
         self._assumed: dict[Execution, None] = {start: None}
         """Those on the path, and those that are stuck if the path is."""
         self._steps = self._depth = 0
         self.has_seen_waiter = False
 
     def has_stuck_waits(self, execution: Execution) -> bool:
+        if (recipient := self._polled(execution)) is not None:
+            return self.is_stuck(recipient)
         is_waiting, timetable = False, execution.job.timetable
         is_buffered = timetable is not None and timetable.overlap == BUFFER_ONE
         is_ahead = is_buffered and timetables.is_planned(execution, self._store.log_time_ms)
-        if is_ahead and self._follows(WaitKind.OVERLAP) and timetables.waits(execution):
+        if (
+            is_ahead
+            and self._follows(WaitKind.OVERLAP)
+            and timetables.waits(execution, self._store.level)
+        ):
             # It will wait for its turn, and nothing searches again when it becomes due.
-            return self.is_stuck(timetables.first_in_line(execution.job))
+            return self.is_stuck(timetables.first_in_line(execution.job, self._store.level))
         for kind, other, is_timed in waits.waits_of(self._store, execution):
             if other is None or is_timed or not self._follows(kind):
                 return False
@@ -159,7 +176,8 @@ class _Search:
             return False
         if execution in self._assumed:
             return True
-        if execution.state is not ExecutionState.SCHEDULED and not execution.is_idle:
+        is_active = execution.state is not ExecutionState.SCHEDULED and not execution.is_idle
+        if is_active and self._polled(execution) is None:
             return self._follows(WaitKind.STEPS) and self._has_stuck_step(execution)
         self._steps += 1
         if self._ends_by_itself(execution) or self._steps > _MAX_STEPS or self._depth >= _MAX_DEPTH:
@@ -168,7 +186,7 @@ class _Search:
         self._assumed[execution] = None
         self._depth += 1
         # An idle lease has given up its place, and needs one to return.
-        needs_key = not execution.is_idle or self._store.level >= WAIT_RULES
+        needs_key = not is_active and (not execution.is_idle or self._store.level >= WAIT_RULES)
         is_stuck = self.has_stuck_waits(execution) or (
             needs_key and self._follows(WaitKind.CONCURRENCY_KEY) and self._has_stuck_key(execution)
         )

@@ -84,7 +84,7 @@ def wake(store: Store, execution: Execution) -> None:
     execution.due_ms = min(execution.due_ms, store.log_time_ms)
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
-    first = first_in_line(execution.job)
+    first = first_in_line(execution.job, store.level)
     if first is not None and first is not execution:
         store.touched.append(first)
 

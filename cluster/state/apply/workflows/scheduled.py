@@ -47,7 +47,7 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None or execution.job.options.workflow is None:
         return False
-    if execution.state is not ExecutionState.SCHEDULED or waits(execution):
+    if execution.state is not ExecutionState.SCHEDULED or waits(execution, store.level):
         return False
     if execution.due_ms > store.log_time_ms or expires_by(execution, store.log_time_ms):
         return False

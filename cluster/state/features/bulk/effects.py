@@ -14,6 +14,7 @@ from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
+from timeball.cluster.state.schema.feature_levels import DEBOUNCED_RUN_NOW
 from timeball.cluster.state.schema.operations import Change, ReplayArchived, UpdateJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
@@ -49,12 +50,15 @@ def run_now(store: Store, execution: Execution, why: str) -> str:
     if execution.suspended:  # a snooze
         wake(store, execution)
     store.pending.discard(execution.due_ms, execution)
-    execution.due_ms = min(execution.due_ms, max(store.log_time_ms, execution.nominal_ms))
+    # A merge may have made a debounced job due before the time to which it was once moved.
+    is_debounced = job.options.debounce is not None and store.level >= DEBOUNCED_RUN_NOW
+    earliest_ms = 0 if is_debounced else execution.nominal_ms
+    execution.due_ms = min(execution.due_ms, max(store.log_time_ms, earliest_ms))
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
     if not execution.token:
         start_deadline(store, execution)
-    first = first_in_line(job)
+    first = first_in_line(job, store.level)
     if first is not None and first is not execution:
         store.touched.append(first)
     store.events.of_job(job, EventKind.JOB_UPDATED, why)

@@ -70,3 +70,44 @@ async def test_ask_fails_if_the_job_with_the_full_inbox_waits_for_the_asker(monk
         view = await client.execution(job.id)
     assert view.state == "dead"
     assert "deadlock" in str(view.attempts[-1])
+
+
+@task(retry=Retry(max_attempts=1))
+async def asks_its_neighbour(clears_after_s: int = 0) -> None:
+    run = current_execution()
+
+    async def clear_inbox() -> None:
+        await run.sleep("wait", clears_after_s * 1_000)
+        await run.receive("unread")
+        await (await run.receive_request("question")).reply()
+
+    asking = run.ask("ask", await run.receive("neighbour", str), "question")
+    await (asyncio.gather(asking, clear_inbox()) if clears_after_s else asking)
+
+
+async def ring_of_full_inboxes(size, clears_after_s=0):
+    """Let each job ask the next, and return their executions a while later."""
+    async with VirtualCluster(tasks=[asks_its_neighbour], patience_s=60) as cluster:
+        client = cluster.client()
+        jobs = [await asks_its_neighbour.submit(client, clears_after_s) for _ in range(size)]
+        await cluster.advance(seconds=5)
+        for job in jobs:
+            await job.send_message("unread")
+        for place, job in enumerate(jobs):
+            await job.send_message("neighbour", jobs[place - 1].id)
+        await cluster.advance(seconds=30)
+        return [await client.execution(job.id) for job in jobs]
+
+
+@pytest.mark.parametrize("size", [2, 3])
+async def test_ask_fails_if_jobs_wait_for_room_in_each_others_inboxes(monkeypatch, size):
+    monkeypatch.setattr(durable, "MAX_UNREAD_MESSAGES", 1)
+    views = await ring_of_full_inboxes(size)
+    assert {view.state for view in views} == {"dead"}
+    assert any("deadlock" in str(view.attempts[-1]) for view in views)
+
+
+async def test_asks_go_on_waiting_if_another_branch_will_clear_the_inbox(monkeypatch):
+    monkeypatch.setattr(durable, "MAX_UNREAD_MESSAGES", 1)
+    views = await ring_of_full_inboxes(2, clears_after_s=10)
+    assert {view.state for view in views} == {"succeeded"}

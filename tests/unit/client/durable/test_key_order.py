@@ -4,9 +4,12 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import App, NonRetryable, Retry, Snooze, Worker
+from support.fixtures import set_release
+from timeball.client import App, Every, NonRetryable, Retry, Snooze, Worker
 from timeball.client.messages import Hold
 from timeball.client.testing import VirtualCluster
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import RaiseLevel
 
 SECOND = timedelta(seconds=1)
 ORDERED = {
@@ -110,3 +113,40 @@ async def test_a_dead_letter_frees_its_key_and_its_replay_goes_last(cluster):
     await cluster.advance(seconds=1)
     await cluster.client().replay([first.execution_id])
     assert await work(cluster) == [1, 2, 0]
+
+
+async def replay_beside_a_retry(cluster, overlap):
+    """Replay the first run of a schedule while the second waits for a retry. Return both."""
+    client, errors[0] = cluster.client(), NonRetryable()
+    schedule = Every(60 * SECOND, overlap=overlap, max_runs=2)
+    job = await event.with_options(
+        schedule=schedule, retry=Retry(initial_delay=30 * SECOND)
+    ).submit(client, 0)
+    await cluster.advance(seconds=65)
+    errors[0] = OSError()
+    await cluster.advance(seconds=60)
+    dead, retried = sorted([x.execution_id async for x in client.executions(job=job.job_id)])
+    await client.replay([dead])
+    await cluster.advance(seconds=60)
+    return dead, retried
+
+
+@pytest.mark.parametrize("overlap", ["skip", "buffer_one", "allow"])
+async def test_a_replayed_run_of_a_schedule_goes_after_the_run_that_holds_the_key(cluster, overlap):
+    async with Worker(client := cluster.client(), tasks=app):
+        runs = await replay_beside_a_retry(cluster, overlap)
+    replayed, retried = [await client.execution(one) for one in runs]
+    assert (replayed.state, retried.state) == ("succeeded", "succeeded")
+    assert retried.finished_at <= replayed.finished_at
+
+
+async def test_runs_that_waited_for_each_other_go_on_after_an_upgrade(cluster):
+    set_release(cluster, level := feature_levels.KEY_HOLDERS_FIRST - 1)
+    async with Worker(cluster.client(), tasks=app):
+        await replay_beside_a_retry(cluster, "skip")
+        assert applied == []
+        group = cluster._node.group
+        group.state.supported_level = level + 1
+        await group.commit.propose(RaiseLevel(level, level + 1))
+        await cluster.advance(seconds=5)
+    assert applied == [0, 0]

@@ -129,12 +129,33 @@ async def test_job_is_not_moved_past_its_expiry(cluster):
     assert await job.result(wait=MINUTE) == 1
 
 
+async def test_next_job_of_a_key_is_not_moved_past_its_expiry(cluster):
+    expiring = work.with_options(expires_at=cluster.now + DAY, cleanup_timeout=MINUTE)
+    first = await expiring.asend_or_start("key", "note", args=("slow",))
+    await cluster.advance(seconds=1)
+    await first.cancel()
+    successor = await expiring.asend_or_start("key", "note")
+    assert (await cluster.client().execution(successor.id)).waiting_for
+    with pytest.raises(Conflict, match="expires"):
+        await successor.reschedule(delay=DAY)
+
+
 async def test_debounced_job_is_moved_again_after_a_merge(cluster):
     debounced, at = work.with_options(debounce=Debounce(delay=HOUR)), cluster.now + MINUTE
     for _ in range(2):
         job = await debounced.aenqueue()
         assert await job.reschedule(run_at=at)
     assert await job.result(wait=2 * MINUTE) == 1
+
+
+async def test_run_now_ends_the_backoff_of_a_debounced_job_that_ran_before_its_moved_time(cluster):
+    debounced = work.with_options(debounce=Debounce(delay=timedelta(seconds=5)))
+    job = await debounced.aenqueue("fail")
+    await job.reschedule(delay=DAY)
+    await debounced.aenqueue("fail")
+    await cluster.advance(seconds=10)
+    assert await job.run_now()
+    assert await job.result(wait=timedelta(seconds=5)) == 2
 
 
 async def test_replay_does_not_move_the_job_again(cluster):
