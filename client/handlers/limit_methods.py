@@ -8,6 +8,8 @@ from typing import Any, Protocol, Self
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.named_limits import AnyLimit
+from timeball.client.runtime.mistakes import warn_of_mistake
+from timeball.client.transport.scopes import current_loop
 
 
 class Share(Protocol):
@@ -107,6 +109,11 @@ class NamedLimitMethods:
         With `Limit.per` or `Limit.key` it holds that key, and otherwise every key. It never
         shortens an earlier hold, and a replay does not repeat it. This task goes on.
         """
+        if current_loop() is None:
+            warn_of_mistake(
+                "run.hold_limit is async, and holds nothing unless it is awaited; in a plain "
+                "function, write run.sync.hold_limit"
+            )
         return self.limit_holder().hold(limit, until, False)
 
 

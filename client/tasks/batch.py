@@ -65,6 +65,12 @@ from timeball.client.workflows.steps import INPUTS
 T = TypeVar("T")
 R = TypeVar("R")
 
+_REORDERED = (
+    "the batch function has reordered its list, but its results are assigned in the original "
+    "order, so a job may have another's result or error. Sort a copy, and return the results in "
+    "the original order"
+)
+
 
 class BatchTask(Task[[T], R]):
     """The task of `App.batch`. `enqueue` takes one item, and its job has that item's result."""
@@ -179,7 +185,8 @@ class BatchTask(Task[[T], R]):
                 raise MixedBatch(f"the items differ in {'.'.join(path)!r}")
         for context, item in zip((call, *jobs), (items[0], *items), strict=True):
             context.task_call = self._parameters, {self._argument: item}  # for `hold_limit`
-        function: Callable[[], Any] = partial(self._of_list, items)
+        given = items.copy()
+        function: Callable[[], Any] = partial(self._of_list, given)
         if self.sensitive:  # the error of one job may quote the item of another
             mark_sensitive(call, self.sensitive, {self._argument: items})
             for job in jobs:
@@ -191,7 +198,11 @@ class BatchTask(Task[[T], R]):
             with _as_batch(jobs, call):
                 async with AsyncExitStack() as stack:
                     await self._enter_hooks(stack, call, items[0], blocking)
-                    return _one_each(function() if blocking else await function(), len(jobs))
+                    returned = function() if blocking else await function()
+                    results = _one_each(returned, len(jobs))
+                    if returned is not None and _is_reordered(given, items):
+                        call.warn(_REORDERED)
+                    return results
         except Snooze as snooze:
             call.notes[DIAGNOSIS_NOTE] = diagnose(call, snooze)
             return [snooze] * len(jobs)
@@ -392,6 +403,12 @@ def _one_each(returned: Any, count: int) -> Sequence[object]:
     what = f"{len(returned)} values" if is_list else f"a {type(returned).__name__}"
     remedy = "return None, or a list with a result or an exception for each item"
     return [ResultNotStored(f"it returned {what} for {count} items; {remedy}")] * count
+
+
+def _is_reordered(given: list[Any], original: list[Any]) -> bool:
+    """Return whether a list has the same objects as before, in another order."""
+    now, before = list(map(id, given)), list(map(id, original))
+    return now != before and sorted(now) == sorted(before)
 
 
 def _only(returned: object) -> object:

@@ -540,6 +540,38 @@ def test_inline_clusters_run_what_is_due_as_batches(app, calls):
     assert calls == [[1], [-1, 2], [-1], [2], [0, 1]]
 
 
+@pytest.mark.parametrize(
+    ("body", "warns"),
+    [
+        (lambda texts: texts.sort() or [text.upper() for text in texts], True),
+        (lambda texts: texts.reverse() or map(str.upper, texts), True),
+        (lambda texts: texts.sort(), False),  # no job has a result
+        (lambda texts: [texts.pop(0).upper() for _ in range(3)], False),
+        (lambda texts: texts.__setitem__(0, "B") or texts, False),
+    ],
+)
+def test_results_of_a_list_that_was_reordered_in_place_have_a_warning(app, body, warns):
+    @app.batch(size=3)
+    def shout(texts: list[str]) -> list[str] | None:
+        return body(texts)
+
+    with ImmediateCluster() as cluster:
+        for job in shout.enqueue_many(each("bca")):
+            stored = cluster.client().execution(job.id).warnings
+            assert ["reordered its list" in text for text in stored] == [True] * warns
+
+
+def test_plain_function_is_warned_that_the_async_hold_limit_holds_nothing(app):
+    api = app.limit("api", max_concurrency=9)
+
+    @app.batch(size=2)
+    def plain(numbers: list[int]) -> None:
+        current_execution().hold_limit(api, SECOND).close()
+
+    with ImmediateCluster(), pytest.warns(UsageWarning, match=r"write run\.sync\.hold_limit"):
+        plain.enqueue(1)
+
+
 def test_mistakes_are_refused_where_they_are_made(app):
     def index(documents: list[Document]) -> int:
         return len(documents)
