@@ -23,6 +23,8 @@ _WARNINGS = {
     "start a worker for it",
     "key_limit": "concurrency_key limits nothing in queue %(queue)r: declare "
     "app.queue(%(queue)r, max_concurrency_per_key=1)",
+    "key": "this job of queue %(queue)r has hold_key but no concurrency_key, so it is not kept in "
+    "order: enqueue it with_options(concurrency_key=...)",
     "limit": "nothing has declared limit %(limit)r, so this job waits: check the name, or start "
     "a worker of the app that declares it",
 }

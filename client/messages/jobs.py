@@ -166,8 +166,8 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """Whether the request was merged into a debounced job that an earlier request had created."""
     queue_lacks: tuple[str, ...] = ()
     """"worker" if none has ever served the job's queue; "key_limit" if the job has a
-    `concurrency_key` and the queue has no `max_concurrency_per_key`; "limit NAME" for each named
-    limit that nothing has declared."""
+    `concurrency_key` and the queue has no `max_concurrency_per_key`; "key" if it has `hold_key` but
+    no `concurrency_key`; "limit NAME" for each named limit that nothing has declared."""
 
     def __hash__(self) -> int:
         return hash(self.execution_id or self.job_id)

@@ -289,6 +289,8 @@ def _queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
         configured = services.state.configured.get(job.queue)
         if configured is None or not configured.settings.max_concurrency_per_key:
             return (*lacks, "key_limit")
+    elif job.options.hold_key:
+        return (*lacks, "key")
     return lacks
 
 

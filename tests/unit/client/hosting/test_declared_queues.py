@@ -338,6 +338,17 @@ def test_key_without_a_limit_is_logged_once_with_the_callers_line(caplog):
     assert caplog.records[-1].lineno == line
 
 
+def test_job_that_is_to_hold_a_key_but_has_none_is_logged(caplog):
+    ingest = release(max_concurrency_per_key=1).ingest
+    with RecordingCluster():
+        ingest.with_options(hold_key=False).enqueue()
+        ingest.with_options(hold_key=True, concurrency_key="tenant").enqueue()
+        assert warnings(caplog) == []
+        ingest.with_options(hold_key=True).enqueue()
+    (warning,) = warnings(caplog)
+    assert "has hold_key but no concurrency_key" in warning
+
+
 async def test_key_is_not_warned_of_if_a_limit_is_set_or_declared(cluster, caplog):
     await cluster.api.update_queue("mail", max_concurrency_per_key=1)
     await cluster.api.create(queue="mail", concurrency_key="tenant")
