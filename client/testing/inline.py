@@ -158,6 +158,8 @@ class RecordingCluster:
         Args:
             task: Only the jobs of this task, Django task or task name.
         """
+        if isinstance(task, str):
+            self._refuse_short_name(task)
         name = None if task is None else _name_of(task)
         return [
             calls.decode(each, self._catalog.find(each.job.queue, each.job.task))
@@ -184,6 +186,17 @@ class RecordingCluster:
     def clear(self) -> None:
         """Leave the jobs so far out of `enqueued` and the assertions. They can still run."""
         self._cleared = set(self._parts()[0].recorded)
+
+    def _refuse_short_name(self, name: str) -> None:
+        """A name that lacks its module matches no job, so a check for none would always pass."""
+        jobs = [each.job for each in list(self._parts()[0].recorded.values())]
+        meant = next((job for job in jobs if job.task.endswith(f".{name}")), None)
+        if meant is None or any(job.task == name for job in jobs):
+            return
+        if self._catalog.find(meant.queue, name) is None:
+            raise AssertionError(
+                f"no task is named {name!r}; pass the task itself, or its full name {meant.task!r}"
+            )
 
     def _expect(
         self, count: int, task: Any, args: Sequence[Any], kwargs: dict[str, Any]

@@ -251,7 +251,7 @@ class InlineWorker:
                 report, following = self._report(context, success, claim)
             except TimeballError as rejection:
                 raise FollowUpsRefused(f"the cluster rejected it ({rejection})") from rejection
-        except Exception as error:  # noqa: BLE001 (it is the attempt's outcome)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (it is the attempt's outcome)
             fields = failed(error, context)._asdict()
             failure = Failure(delivery.execution_id, delivery.token, **fields)
             return error, self._report(context, failure, claim)[1]
@@ -282,7 +282,7 @@ class InlineWorker:
             ended: object
             try:
                 ended = await self._call(call, blocking)
-            except (Exception, Snooze) as error:  # noqa: BLE001 (it is the call's outcome)
+            except (Exception, Snooze, SystemExit) as error:  # noqa: BLE001 (the call's outcome)
                 ended = error
             outcomes = end_call(call, ended)
             self._outcomes |= outcomes

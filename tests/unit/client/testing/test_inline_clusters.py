@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -289,6 +290,36 @@ def test_a_failed_assertion_says_what_differs(timeball_recording):
         timeball_recording.assert_not_enqueued(triple)
     with pytest.raises(TypeError, match="too"):
         timeball_recording.assert_not_enqueued(remind, too="ann")
+
+
+def test_name_without_its_module_cannot_pass_for_a_task_that_was_not_enqueued():
+    with RecordingCluster(tasks=[triple]) as cluster:
+        task(name="shop.wrap_gift")(lambda: None).enqueue()
+        cluster.assert_not_enqueued("gift")
+        for check in (cluster.assert_not_enqueued, cluster.enqueued):
+            with pytest.raises(AssertionError, match=r"named 'wrap_gift'.*'shop\.wrap_gift'"):
+                check("wrap_gift")
+        task(name="shop.triple")(lambda: None).enqueue()
+        cluster.assert_not_enqueued("triple")  # another task has this name
+
+
+@pytest.mark.parametrize("kind", ["plain", "async", "batch"])
+def test_exit_fails_the_attempt_as_on_a_worker(kind):
+    app = App("shop", retry=Retry(max_attempts=2))
+
+    def leave(numbers: list[int]) -> None:
+        sys.exit(0)
+
+    async def leave_async(numbers: list[int]) -> None:
+        sys.exit(0)
+
+    define = app.batch(size=2) if kind == "batch" else app.task
+    leaving = define(leave_async if kind == "async" else leave)
+    with RecordingCluster(raise_errors=False) as cluster:
+        jobs = leaving.enqueue_many([(1 if kind == "batch" else [1],)] * 2)
+        cluster.run_until_idle()
+        assert [job.state() for job in jobs] == ["dead", "dead"]
+        assert [type(error) for error in cluster.errors] == [SystemExit] * 4
 
 
 def test_the_clusters_work_with_unittest():
