@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, TypedDict, TypeVar, Unpack
 
 import msgspec
@@ -12,6 +13,12 @@ from timeball.client.api import facts
 from timeball.client.api.base import JOB_ID, job_id_of, read_call, segment
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.api.stored_values import StoreCalls
+from timeball.client.api.wait_reasons import (
+    QUIET_WAIT_MS,
+    REASON_TIMEOUT_MS,
+    known_reason,
+    log_if_fault,
+)
 from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
@@ -113,15 +120,22 @@ class ExecutionCalls(StoreCalls):
         value. This is a long poll that fails over to another node. Any number of waits may be open.
         A rescheduled job is followed as in `execution`. Raises `NotFound`.
         """
-        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+        start_ms = self._policy.now_ms()
+        by_ms = start_ms + duration_ms(wait_ms, "wait_ms")
 
-        def poll(path: str) -> Awaitable[messages.ExecutionView]:
-            left_ms = max(by_ms - self._policy.now_ms(), 0)
+        def poll(until_ms: int, path: str) -> Awaitable[messages.ExecutionView]:
+            left_ms = max(until_ms - self._policy.now_ms(), 0)
             return self._long_poll(
                 path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
             )
 
-        view = await self._following(execution_id, poll)
+        is_endless = by_ms - start_ms >= messages.MAX_DELAY_MS  # so no timeout will name a fault
+        first_ms = start_ms + QUIET_WAIT_MS if is_endless else by_ms
+        view = await self._following(execution_id, partial(poll, first_ms))
+        if is_endless and view.state not in messages.ENDED:
+            asking = self.wait_reason(view.execution_id, timeout_ms=REASON_TIMEOUT_MS)
+            log_if_fault(view.execution_id, await known_reason(asking))
+            view = await self._following(execution_id, partial(poll, by_ms))
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
     @facts.reads(of_handle=True)

@@ -1,7 +1,8 @@
-"""Explains a wait that has timed out."""
+"""Explains a wait that has timed out, or that would never end."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable
 
 from timeball.client.errors import TimeballError
@@ -9,6 +10,8 @@ from timeball.client.messages import WaitReason
 
 REASON_TIMEOUT_MS = 1_000
 """For each request that asks for the cause, because the caller's time is already up."""
+QUIET_WAIT_MS = 10_000
+"""After this long, a wait without a limit asks once for the cause."""
 
 
 async def known_reason(request: Awaitable[WaitReason | None]) -> WaitReason | None:
@@ -22,3 +25,11 @@ async def known_reason(request: Awaitable[WaitReason | None]) -> WaitReason | No
 def with_reason(text: str, reason: WaitReason | None) -> str:
     """Append a cause and its remedy to the text of an error."""
     return text if reason is None else f"{text}. {reason.advice}"
+
+
+def log_if_fault(execution_id: str, reason: WaitReason | None) -> None:
+    """Log a cause that does not end by itself, such as a task that no worker has."""
+    if reason is not None and reason.severity == "critical":
+        logging.getLogger("timeball.client").warning(
+            "still waiting for execution %s. %s", execution_id, reason.advice
+        )

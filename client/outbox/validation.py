@@ -109,7 +109,7 @@ def _check(job: NewJob, prefix: str) -> None:
         (
             max(retry.delays_ms or [retry.initial_ms]) > retry.max_ms,
             "retry.max_ms",
-            "must be at least the policy's delay",
+            "must be at least the policy's delay; raise `max_delay`, which is an hour by default",
         ),
         (debounce and is_timed, "debounce", "cannot be combined with a schedule or an expiry"),
         (debounce and debounce.delay_ms is None, "debounce.delay_ms", "is required"),

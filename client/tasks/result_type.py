@@ -8,6 +8,7 @@ as `ResultTypes`, from which a reader restores the value or raises.
 from __future__ import annotations
 
 import functools
+import inspect
 import itertools
 import weakref
 from collections.abc import Callable
@@ -140,6 +141,12 @@ def _pack(kind: ValueType, result: Any, other_keys: bool) -> tuple[Any, bytes]:
 
 def _fault(kind: ValueType, result: Any, error: Exception) -> str:
     """Return which part of a result cannot be encoded, and what to do."""
+    if inspect.iscoroutine(result):
+        result.close()
+        return (
+            f"it returned the coroutine {result.__qualname__}, which has not run; await it in an "
+            "`async def` task. A decorator of such a task needs an `async def` wrapper"
+        )
     try:
         to_plain(kind.adapt(result))
     except Altered as altered:

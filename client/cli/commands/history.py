@@ -69,6 +69,8 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
 
     QUERY has arguments (order=1042), filters (task:charge, state:dead, tag:eu, key:K,
     error:refused), and loose words: ids, values, names, or words of an error. All must match.
+
+    Without a QUERY, add `--state any` to include the executions that wait or run.
     """
     require_order(filters["finished_after"], filters["finished_before"])
     found: list[FoundExecution] = []

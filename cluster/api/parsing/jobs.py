@@ -395,7 +395,9 @@ def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction |
         max_ms = max(retry.delays_ms)
     if max_ms > retry.max_ms:
         return _Contradiction(
-            "max_ms", f"must be at least the policy's delay of {max_ms} ms, got {retry.max_ms}"
+            "max_ms",
+            f"must be at least the policy's delay of {max_ms} ms, got {retry.max_ms}; raise this "
+            "cap, which is an hour by default and is `max_delay` in Python",
         )
     policy = definitions.RetryPolicy(**asdict(retry))
     return None if policy == DEFAULT_POLICY else policy

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import functools
 import pickle
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -149,3 +150,34 @@ async def test_submit_accepts_a_test_double_as_the_client():
         assert divide.submit(client, 1, 2) is client.create.return_value
     for client in (AsyncMock(), AsyncMock(spec=Client)):
         assert await divide.submit(client, 1, 2) is client.create.return_value
+
+
+async def test_async_task_inside_a_plain_decorator_is_told_that_it_has_not_run():
+    def logged(function):
+        return functools.wraps(function)(lambda: function())
+
+    @task
+    @logged
+    async def ping() -> str:
+        return "up"
+
+    async with VirtualCluster(tasks=[ping]):
+        with pytest.raises(TaskFailed, match=r"coroutine .*ping, which has not run.*decorator"):
+            await (await ping.aenqueue()).result()
+
+
+@pytest.mark.parametrize(
+    ("name", "delay_s", "logs"), [("renamed", 0, 1), ("ping", 0, 0), ("ping", 60, 0)]
+)
+async def test_wait_without_a_limit_logs_a_fault_that_holds_up_the_job(caplog, name, delay_s, logs):
+    async def ping() -> None:
+        await asyncio.sleep(60)
+
+    async with VirtualCluster(tasks=[task(ping)]) as cluster:
+        delayed = task(name=name)(ping).with_options(delay=timedelta(seconds=delay_s))
+        waiting = asyncio.create_task((await delayed.aenqueue()).result())
+        await cluster.advance(minutes=5)
+        assert waiting.done() is not bool(logs)
+        waiting.cancel()
+    lines = [line for line in caplog.messages if "still waiting" in line]
+    assert ["No worker has the task renamed" in line for line in lines] == [True] * logs
