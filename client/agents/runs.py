@@ -209,9 +209,11 @@ class AgentRun(ScopeRecord):
         """Call this when the run has its result, before the task gets it."""
         for name in filter(_MODEL_CALL.fullmatch, self._unreached()):
             refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
-        if answers := _count_answers(self._inside(self._durable.stored)):
+        answers = _count_answers(self._inside(self._durable.stored))
+        is_first_end = answers > 0 and not (self._has_ended or self.is_unrecorded)
+        self._durable.agent_runs.finish(self.name, is_first_end)
+        if answers:
             self._durable.add_fact(self._end, answers)
-        self._durable.agent_runs.finish(self.name)
 
 
 def _is_run_or_receive(stored: Checkpoint) -> bool:

@@ -38,6 +38,7 @@ REJECTED = "$rejected-"  # the rejection of a request of the wrong type
 AGENT_ENDED = "$answered-"  # a run of an agent has ended, with this many answers
 GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has begun
 AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
+OVERTOOK = "$overtook-"  # a run of an agent first ended before these older receives were reached
 ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
 KEPT = "$kept-"  # a reply from before the last restart
 

@@ -1,10 +1,15 @@
 """Keeps a stored receive behind the same runs of agents, whose result its message may approve.
 
-    $after-…   [receive, the runs that had ended in its branch, all that had ended, is main]
+    $after-…      [receive, the runs that had ended in its branch, all that had ended, is main]
+    $overtook-…   the stored receives that the task had not reached when a newer run first ended
 
 The third item is None if other branches were running. The last says whether the receive was made in
 the handler's own task or thread. Each run is listed until one such receive has its outcome.
 A branch may lag in a replay, so its runs are missed only once it has ended.
+
+A run is *newer* than a receive if it began after that was stored. Nothing shows who uses the result
+of a newer run, so a receive that it has overtaken is refused, although a branch may only have been
+late. A receive that was stored with no other branch running is also refused beside a newer run.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.exits import ORIGINS, TICKS, is_observed
 from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
 from timeball.client.messages import digest_of
-from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
+from timeball.client.messages.internal_records import AFTER_AGENTS, OVERTOOK, is_internal
 from timeball.client.transport.scopes import current_loop
 
 
@@ -53,6 +58,10 @@ class AgentRuns:
         self._facts: dict[str, list[Any]] = {}
         """By receive. The latest counts, since a dead letter may be replayed from its receive."""
         self._unreached: set[str] = set()
+        self._last_alone: tuple[str, int] | None = None
+        """The last stored receive reached that had no other branch beside it, and the tick."""
+        self._overtaken: dict[str, list[str]] = {}
+        """By run that has ended, the receives that it has overtaken in any call of the handler."""
         for name, stored in table.stored.items():
             if stored.kind == "receive" and not is_internal(name):
                 self._unreached.add(name)
@@ -74,6 +83,7 @@ class AgentRuns:
         is_main_behind = any(self._facts[x][2] for x in self._unreached & self._facts.keys())
         if not isinstance(branch, asyncio.Task):
             return True
+        self._check_branch(name, branch)
         if not is_observed(branch.get_loop()):
             own_tasks = 3 if in_helper_task else 1  # a second helper waits for the first to begin
             return is_main_behind or len(asyncio.all_tasks()) <= own_tasks
@@ -82,10 +92,28 @@ class AgentRuns:
         is_only = all(x in waiting or is_waiting_for(branch, x) for x in live)
         return waiting[-1] not in live and (is_main_behind or is_only)
 
-    def finish(self, name: str) -> None:
+    def _check_branch(self, name: str, branch: asyncio.Task[Any]) -> None:
+        """Refuse a newer run in a branch that has outlasted a receive which was stored alone."""
+        if self._last_alone is None or UNCHECKED.get() or self._context.cleaning_up:
+            return
+        receive, tick = self._last_alone
+        is_beside = any(each.tick < tick for each in map(ORIGINS.get, lineage(branch)) if each)
+        is_new = f"{name}/prompt" not in self._table.stored or self._is_newer(name, receive)
+        if is_beside and is_new and receive in self._table.stored:  # else it has lost a `first`
+            self._context.start_durable().fail(_beside(receive, name))
+
+    def finish(self, name: str, is_first_end: bool) -> None:
         """Record that a run has its result. It then stands for the runs inside it."""
         if run := self._recent.get(name):
             run.waiting, run.end_tick = _waiting_for(run.branch), next(TICKS)
+            fact = OVERTOOK + digest_of(name)
+            if stored := self._table.stored.get(fact):
+                self._overtaken[name] = stored.value
+            elif is_first_end and (
+                receives := [x for x in sorted(self._unreached) if self._is_newer(name, x)]
+            ):
+                self._overtaken[name] = receives
+                self._table.add_value_fact(fact, receives)
         for other in list(self._recent):
             if other.startswith(f"{name}/"):
                 self._recent.pop(other, None)
@@ -123,10 +151,26 @@ class AgentRuns:
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:
                     raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
-            joined = (key for key, run in ended.items() if self._precedes(run, run.waiting, branch))
-            for key in joined if earlier_every is None else ended:
-                if key not in earlier_own and ended[key].is_checked and self._is_newer(key, name):
-                    raise _mismatch(name, f"before the agent {key!r}, which this code runs first")
+            if earlier_every is not None:
+                self._last_alone = name, next(TICKS)
+            for key, run in self._recent.copy().items():
+                if run.is_checked and key not in earlier_own:
+                    self._check_run(key, run, name, branch, was_alone=earlier_every is not None)
+
+    def _check_run(
+        self, name: str, run: _Run, receive: str, branch: object, was_alone: bool
+    ) -> None:
+        """Refuse a stored receive that a newer run precedes, or could be waiting for."""
+        if run.end_tick is None:
+            is_running = isinstance(run.branch, asyncio.Task) and not run.branch.done()
+            is_beside = was_alone and is_running and run.branch is not branch
+            if is_beside and self._is_newer(name, receive):
+                raise _beside(receive, name)
+            return
+        is_overtaken = receive in self._overtaken.get(name, ())
+        is_before = was_alone or is_overtaken or self._precedes(run, run.waiting, branch)
+        if is_before and self._is_newer(name, receive):
+            raise _mismatch(receive, f"before the agent {name!r}, which this code runs first")
 
     def _precedes(self, run: _Run, waiting: Sequence[object], branch: object) -> bool:
         """Whether a run ends before this point of a branch, given the branches that wait for it."""
@@ -165,9 +209,13 @@ def _is_started_in(task: asyncio.Task[Any], prefix: str) -> bool:
     return (f"{origin.scope.path}/" if origin.scope else "").startswith(prefix)
 
 
+def _beside(receive: str, run: str) -> CheckpointMismatch:
+    return _mismatch(receive, f"without the agent {run!r}, which this code runs beside it")
+
+
 def _mismatch(receive: str, when: str) -> CheckpointMismatch:
     return CheckpointMismatch(
         f"the task began to wait for {receive!r} {when}, so the message may be about another "
         "result. Keep the old code for runs in flight with run.patched or a pinned task. If the "
-        "message does not depend on that agent, receive it inside `with run.unchecked():`"
+        "message does not depend on that agent, put either inside `with run.unchecked():`"
     )

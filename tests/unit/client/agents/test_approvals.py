@@ -1,6 +1,7 @@
 """A stored receive follows the same runs of agents in every replay."""
 
 import asyncio
+import re
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -183,31 +184,34 @@ def test_an_agent_may_first_begin_while_another_branch_lags(
     async def ask():
         async def side():
             if not is_replay:
-                await (asyncio.to_thread(time.sleep, 0.1) if state == "retry" else ended.wait())
+                await (asyncio.to_thread(time.sleep, 0.1) if state == "retry" else begun.wait())
                 raise ConnectionError
-            try:
-                await framework(model.url, name="find")()
-            finally:
-                ended.set()
+            await framework(model.url, name="find", tools=[search])()
+
+        async def search() -> None:
+            """Search."""
+            begun.set()
+            await received.wait()
 
         async def main():
             if is_replay:
-                await ended.wait()
+                await begun.wait()
             await current_execution().receive("approval")
+            received.set()
 
-        ended = asyncio.Event()
+        begun, received = asyncio.Event(), asyncio.Event()
         for name in earlier:
             await framework(model.url, name=name)()
         await combine(side, main)
 
     is_replay = False
-    model.script += [Say()] * 2
+    model.script += [*[Say()] * len(earlier), Say(calls=[Call("search")]), Say()]
     assert jobs.start(ask) == state
     is_replay = True
     jobs.send("approval", None)
     jobs.cluster.advance(timedelta(seconds=30))
     assert "Mismatch" not in str(jobs.cluster.errors)
-    assert (jobs.job.state(), len(model.requests)) == ("succeeded", len(earlier) + 1)
+    assert (jobs.job.state(), len(model.requests)) == ("succeeded", len(earlier) + 2)
 
 
 def test_the_loser_of_a_race_may_first_begin_in_a_replay(jobs, model):
@@ -250,3 +254,108 @@ def test_a_fallback_for_a_failed_agent_keeps_the_approval(jobs, model):
     model.script += [Refuse(500), Say()]
     assert jobs.start(ask) == "suspended"
     assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
+
+
+async def awaited_later(agent):
+    task = asyncio.create_task(agent())
+    await asyncio.wait([task], timeout=600)
+    await current_execution().checkpoint("notify", str, await task)
+
+
+async def through_a_queue(agent):
+    async def produce():
+        drafts.put_nowait(await agent())
+
+    drafts = asyncio.Queue()
+    task = asyncio.create_task(produce())
+    await drafts.get()
+    await task
+
+
+@pytest.mark.parametrize(
+    ("framework", "run_agent"),
+    [
+        *((each, through_a_queue) for each in FRAMEWORKS),
+        (pydantic_ai, awaited_later),
+    ],
+)
+def test_an_added_agent_that_ends_unawaited_does_not_get_the_approval(
+    jobs, model, framework, run_agent
+):
+    async def ask():
+        if is_deployed:
+            await run_agent(framework(model.url, name="revise"))
+        await current_execution().receive("approval")
+
+    is_deployed = False
+    model.script += [Say()]
+    assert jobs.start(ask) == "suspended"
+    is_deployed = True
+    assert_every_attempt_fails(jobs)
+    assert "test_approvals.py" in str(jobs.cluster.errors[0])
+
+
+def revising_in_background(jobs, model, framework, has_begun=False, checks=nullcontext):
+    """Start a task, and deploy an agent that is still running when the task reaches its receive."""
+
+    async def ask():
+        async def search() -> None:
+            """Search."""
+            begun.set()
+            await received.wait()
+
+        run, begun, received = current_execution(), asyncio.Event(), asyncio.Event()
+        await framework(model.url, name="find")()
+        if is_deployed:
+            with checks():
+                task = asyncio.create_task(framework(model.url, name="revise", tools=[search])())
+            if has_begun and run.attempt == 1:
+                await begun.wait()
+        try:
+            await run.receive("approval")
+        finally:
+            received.set()
+        await task
+
+    is_deployed = False
+    model.script += [Say(), Say(calls=[Call("search")]), Say()]
+    assert jobs.start(ask) == "suspended"
+    is_deployed = True
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_an_added_agent_that_outlasts_the_receive_does_not_get_the_approval(
+    jobs, model, framework, has_begun
+):
+    revising_in_background(jobs, model, framework, has_begun)
+    assert jobs.send("approval", None) == "retry"
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), len(model.requests)) == ("dead", 1 + has_begun)
+    assert re.search(r"/tests/\S+\.py:\d+: .* runs beside it", str(jobs.cluster.errors[0]))
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_an_unchecked_agent_may_be_added_in_the_background(jobs, model, has_begun):
+    revising_in_background(
+        jobs, model, pydantic_ai, has_begun, lambda: current_execution().unchecked()
+    )
+    assert jobs.send("approval", None) == "succeeded", jobs.cluster.errors
+
+
+def test_an_agent_that_is_moved_before_a_receive_does_not_get_its_approval(jobs, model):
+    async def ask():
+        run, agent = current_execution(), pydantic_ai(model.url, name="find")
+        if is_deployed:
+            await asyncio.gather(agent())
+        await run.receive("start")
+        if not is_deployed:
+            await asyncio.gather(agent())
+        await run.receive("approval")
+
+    is_deployed = False
+    model.script += [Say()]
+    jobs.start(ask)
+    assert jobs.send("start", None) == "suspended"
+    is_deployed = True
+    assert_every_attempt_fails(jobs)
