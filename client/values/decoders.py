@@ -8,6 +8,7 @@ An annotation that this cannot decode is left to Pydantic, which then also encod
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from collections import abc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -254,18 +255,30 @@ def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
     if issubclass(cls, msgspec.Struct):
         names = dict(zip(cls.__struct_encode_fields__, cls.__struct_fields__, strict=True))
         given = [(names.get(name), item) for name, item in given]
-    values = {name: _at(name, decoders[name], item) for name, item in given if name in decoders}
+    items_by_name = {name: item for name, item in given if name in decoders}
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+    later = {
+        f.name: items_by_name.pop(f.name) for f in fields if not f.init and f.name in items_by_name
+    }
+    values = {name: _at(name, decoders[name], item) for name, item in items_by_name.items()}
     if is_typed_dict(cls) and (missing := cls.__required_keys__ - values.keys()):
         raise ValueError(f"{min(missing)}: required field is missing")
-    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-    later = {f.name: values.pop(f.name) for f in fields if not f.init and f.name in values}
     try:
         record = cls(**values)
     except TypeError as error:
         raise ValueError(str(error)) from None
-    for name, value in later.items():
-        object.__setattr__(record, name, value)
+    for name, item in later.items():
+        if not _has_computed(record, name, item):
+            object.__setattr__(record, name, _at(name, decoders[name], item))
     return record
+
+
+def _has_computed(record: Any, name: str, plain: Any) -> bool:
+    """A field that `__post_init__` has set to what was sent stays, whatever its annotation."""
+    try:
+        return bool(to_builtins(getattr(record, name)) == to_builtins(plain))
+    except (AttributeError, Altered):
+        return False
 
 
 def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
@@ -325,11 +338,24 @@ def _msgspec_decodes(kind: Any) -> bool:
         return False  # it would recurse without end
     if (codecs.hidden and _has_hidden_codec(kind)) or any(map(_crashes_msgspec, parts(kind))):
         return False
+    if any(map(_recomputes_fields, parts(kind))):
+        return False
     try:
         msgspec.json.Decoder(kind)
         return not any(map(_is_unsupported, _msgspec_parts(kind)))
     except (TypeError, NotImplementedError):
         return False
+
+
+def _recomputes_fields(kind: Any) -> bool:
+    """msgspec calls `__post_init__` last, which would replace a sent field with `init=False`."""
+    cls = get_origin(kind) or kind
+    if not (dataclasses.is_dataclass(cls) and hasattr(cls, "__post_init__")):
+        return False
+    fields = dataclasses.fields(cls)
+    if not any(field.compare and not field.init for field in fields):
+        return False
+    return inspect.signature(cls).parameters.keys() == {x.name for x in fields if x.init}  # type: ignore[arg-type]
 
 
 def _crashes_msgspec(kind: Any) -> bool:

@@ -1,7 +1,7 @@
 """One rule for arguments, results and step outputs: a value arrives equal, or an error names it."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -73,6 +73,28 @@ class Owner:
     age: PositiveInt = 1
 
 
+PRICES = {"tea": 10}
+
+
+@dataclass(frozen=True)
+class Quote:
+    item: str
+    price: int = field(init=False)
+
+    def __post_init__(self):
+        object.__setattr__(self, "price", PRICES[self.item])
+
+
+@dataclass
+class Scan:
+    name: str
+    path: str = field(init=False)
+    size: Any = field(init=False)
+
+    def __post_init__(self):
+        self.path, self.size = Path(self.name), (1, DAY)
+
+
 class Stock(msgspec.Struct):
     count: PositiveInt
 
@@ -134,6 +156,7 @@ async def output_of(give, annotation, listed=False):
         (list[Cat | Dog | Tiger], [Dog("a"), Cat("b"), Tiger("c", 1)]),
         (Owner, Owner(Dog("a"))),
         (Link, Link(str(ID))),
+        (Scan, Scan("a.pdf")),
         (Annotated[bytes, Field(max_length=3)], b"\xff\x00\x01"),
     ],
     ids=str,
@@ -145,6 +168,17 @@ async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annot
         await (await take.submit(client, value)).result()
         await (await Workflow(take.step(give.step().output)).submit(client)).result()
     assert arrived == [value] * 3
+
+
+@pytest.mark.parametrize("annotation", [Quote, Quote | None, Quote | Cat])
+async def test_a_field_that_post_init_computes_arrives_as_it_was_sent(annotation, monkeypatch):
+    take, quote = taking(annotation, arrived := []), Quote("tea")
+    async with VirtualCluster() as cluster:
+        job = await take.submit(client := cluster.client(), quote)
+        monkeypatch.setitem(PRICES, "tea", 999)
+        async with Worker(client, tasks=[take]):
+            await job.result()
+    assert arrived == [quote]
 
 
 @pytest.mark.parametrize(
