@@ -18,7 +18,7 @@ import inspect
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -28,12 +28,15 @@ import msgspec
 from timeball.client.agents import lost_state
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import STREAM_NAME, clip
+from timeball.client.values.annotations import signature_of
+from timeball.client.values.record_defaults import fields_of_record
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _USES_DURABLE_CALLS = "_timeball_uses_durable_calls"
 _MAX_LABEL = 64
 _AS_TEXT = "$json"
+_FRAMEWORKS = {"agents", "langchain", "langchain_core", "langgraph", "openai", "pydantic_ai"}
 _LISTED: ContextVar[tuple[object, list[str]]] = ContextVar("timeball_checkpointed")
 
 
@@ -63,28 +66,66 @@ def checkpointed(function: F) -> F:
     """Make each call of a hook, a guardrail or one of their helpers a checkpoint.
 
     The return annotation is the type of the stored value. Outside a task, and inside another
-    checkpoint, the function is simply called.
+    checkpoint, the function is simply called. Its calls are numbered, and a replay compares their
+    arguments, apart from `self` and those that hold an object of the framework.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"checkpointed cannot store what the generator {function.__name__} yields")
-    name = function.__name__
+    name, is_async = function.__name__, inspect.iscoroutinefunction(function)
+    is_method = False
+    with suppress(ValueError):  # some built-in functions have no signature
+        is_method = list(signature_of(function).parameters)[:1] == ["self"]
+
+    def arguments_of_checkpoint(run: ExecutionContext, args: Any, kwargs: Any) -> list[Any]:
+        """The checkpoint gets the arguments to compare, and its function has all of them."""
+
+        @functools.wraps(function)
+        def call(*_: object) -> Any:
+            return function(*args, **kwargs)
+
+        @functools.wraps(function)
+        async def call_async(*_: object) -> Any:
+            return await function(*args, **kwargs)
+
+        given = [*args[is_method:], *sorted(kwargs.items())]
+        compared = [each for each in given if not _has_framework_object(each)]
+        return [run.next_name(label(name)), call_async if is_async else call, *compared]
 
     @functools.wraps(function)
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        with _skipped_in_replays(name):
-            return await checkpoint(name, functools.partial(function, *args, **kwargs))
+        if (run := durable_run()) is None:
+            return await function(*args, **kwargs)
+        with _skipped_in_replays(run, name):
+            return await run.checkpoint(*arguments_of_checkpoint(run, args, kwargs))
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        with _skipped_in_replays(name):
-            return checkpoint_sync(name, functools.partial(function, *args, **kwargs))
+        if (run := durable_run()) is None:
+            return function(*args, **kwargs)
+        with _skipped_in_replays(run, name):
+            return run.sync.checkpoint(*arguments_of_checkpoint(run, args, kwargs))
 
-    return cast(F, call_async if inspect.iscoroutinefunction(function) else call)
+    return cast(F, call_async if is_async else call)
 
 
-def _skipped_in_replays(name: str) -> AbstractContextManager[None]:
-    if (run := durable_run()) is None:
-        return nullcontext()
+def _has_framework_object(argument: object) -> bool:
+    """Such objects, like the messages of a history, hold ids that differ in each replay."""
+    pending, seen = [argument], set[int]()
+    for value in pending:
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if any(cls.__module__.partition(".")[0] in _FRAMEWORKS for cls in type(value).__mro__):
+            return True
+        if isinstance(value, list | tuple | set | frozenset):
+            pending += value
+        else:
+            with suppress(AttributeError):  # a field is not set
+                pending += (fields_of_record(value) or {}).values()
+    return False
+
+
+def _skipped_in_replays(run: ExecutionContext, name: str) -> AbstractContextManager[None]:
     if (listed := _LISTED.get(None)) and listed[0] == run.scope_name:
         listed[1].append(label(name))
     return lost_state.watching(name)

@@ -100,6 +100,8 @@ class DurableRun:
         self._call_runner.time_limits.raise_if_left_behind(_CALLS[method].kind)
         call = _CALLS[method](name, *args)
         call.scoped_name = self.scopes.qualify(name)
+        if call.kind == "value":
+            call.series = self.scopes.series.get(call.scoped_name, "")
         warn_if_sensitive(self._context, "name", call.scoped_name, call.scoped_name)
         call.pinned_to = self._pinned_to
         if blocking or not COLLECTING.get():

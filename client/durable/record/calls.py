@@ -85,6 +85,8 @@ class DurableCall:
     """The numbered name, once the run has given it one."""
     repeats = ""
     """The name of the failed call that this one tries again, and whose key it shares."""
+    series = ""
+    """If the name is from `next_name`: the scoped name of the first such call."""
     call_hash = 0
     takes_limits = False
     paid_by: DurableCall | None = None

@@ -143,7 +143,7 @@ class CodeChanges:
     def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
         self._unreached.pop(call.name, None)
-        if self._different and (first := self._different.get(call.scoped_name)) is not None:
+        if (first := self._different.get(call.series or call.scoped_name)) is not None:
             raise _shifted(first)
         if not call.call_hash:
             return
@@ -163,7 +163,7 @@ class CodeChanges:
                 self.queue_facts()
         if differs and call.name in table:
             self._refuse_if_repeated(call)
-            self._different[call.scoped_name] = call
+            self._different[call.series or call.scoped_name] = call
             self._warn(call, "was stored for", "the stored outcome is used")
         elif call.kind == "value":
             self._note_repeat(call)
@@ -228,6 +228,8 @@ class CodeChanges:
         given, table = call.scoped_name, self._table.stored
         if call.name != given or f"{given}#2" in table or _repeats_marker(given) in table:
             raise _shifted(call)
+        if call.series and (call.series != given or f"{given} 2" in table):
+            raise _shifted(call)
 
     def _warn(self, call: DurableCall, what: str, consequence: str) -> None:
         self._context.warn(
@@ -273,6 +275,12 @@ def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
 
 
 def _shifted(call: DurableCall) -> CheckpointMismatch:
+    if call.series:
+        return CheckpointMismatch(
+            f"checkpoint {call.name!r} was stored for other arguments, and such calls are numbered "
+            "in their order. Keep that order while runs are in flight, and get the items and any "
+            f"random argument from a checkpoint. {_OPT_OUT}"
+        )
     return CheckpointMismatch(
         f"checkpoint {call.name!r} was stored for another function or other arguments, and its "
         "name repeats, so the items have changed. Put the item in the name, as in "

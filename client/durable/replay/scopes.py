@@ -32,6 +32,8 @@ class Scopes:
         self._open: dict[Scope, object] = {}
         """Oldest first, with the asyncio task or the thread that has entered each."""
         self._numbers: defaultdict[str, Iterator[int]] = defaultdict(lambda: count(1))
+        self.series: dict[str, str] = {}
+        """For each result of `next_name`, the name that it numbers. Both have their scope."""
 
     def rewind(self) -> None:
         """Let `next_name` count from the start."""
@@ -40,7 +42,9 @@ class Scopes:
     def next_name(self, name: str) -> str:
         """Return "name", then "name 2" and so on. It skips one that was asked for as it is."""
         number = next(self._numbers[self.qualify(name)])
-        return name if number == 1 else self.next_name(f"{name} {number}")
+        numbered = name if number == 1 else self.next_name(f"{name} {number}")
+        self.series[self.qualify(numbered)] = self.qualify(name)
+        return numbered
 
     @property
     def current(self) -> Scope | None:

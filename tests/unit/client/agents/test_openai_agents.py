@@ -238,6 +238,26 @@ def test_guardrails_and_checkpointed_hooks_have_their_effects_once(jobs, model, 
     assert results[1].output_guardrail_results[0].output.output_info == Finding(text="fine")
 
 
+@pytest.mark.parametrize("order", ["abc", "cba", "bca"])
+def test_the_checkpointed_hooks_of_parallel_tools_are_replayed_in_their_order(
+    jobs, model, effects, order
+):
+    @agents.function_tool
+    async def search(query: str) -> str:
+        while len(effects) < order.index(query):  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        return query
+
+    class Audit(agents.RunHooks):
+        @checkpointed
+        async def on_tool_end(self, context, agent, tool, result) -> None:
+            effects.append(result)
+
+    model.script += [Say(calls=[Call("search", {"query": x}) for x in "abc"]), Say("Done.")]
+    jobs.run(replayed(agent_of(model, search), [], hooks=Audit()))
+    assert effects == list(order)
+
+
 def test_a_tripwire_that_the_task_catches_trips_in_the_replay_too(jobs, model, effects):
     @agents.input_guardrail
     async def check(*_):
