@@ -23,9 +23,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from timeball.client.agents import calls, runs
+from timeball.client.agents.langgraph_replays import NodeRun, WatchedStore
 from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
+from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import HANDLER_THREADS
 from timeball.client.transport.scopes import current_loop
 
@@ -178,6 +180,8 @@ class _Checkpoints(AgentMiddleware[Any, Any]):
 def _durable_graph(original: _Graph, place: Place) -> _Graph:
     graph = extended(original, _DurableGraph)
     graph.config = merge_configs(graph.config, {"callbacks": [_GUARD]})
+    if graph.store is not None and not isinstance(graph.store, WatchedStore):
+        graph.store = cast(Any, WatchedStore(graph.store))
     graph.nodes = {}
     for name, node in original.nodes.items():
         bound = inner = node.bound
@@ -340,7 +344,7 @@ class _Node(runnables.Runnable[Any, Any]):
     @contextmanager
     def _scope(self, config: Any) -> Iterator[ExecutionContext | None]:
         """Yield the run if the input must be checked, because only its position names a `Send`."""
-        with entering(Place(self._of_graph.tokens, self._of_graph.limits)):
+        with entering(place := Place(self._of_graph.tokens, self._of_graph.limits)):
             if (run := calls.durable_run()) is None:
                 self._of_graph.limits.warn_if_ignored()
                 yield None
@@ -351,9 +355,11 @@ class _Node(runnables.Runnable[Any, Any]):
             try:
                 with run.scope(name, passive=self._has_tools and _is_passive(run)):
                     record = runs.ScopeRecord(run) if self._has_tools else None
+                    place.node = NodeRun(run)
                     yield run if is_sent and not self._has_tools else None
                     if record is not None:
                         record.check_tools()
+                    place.node.finish()
             except GraphInterrupt as interrupt:
                 raise CheckpointError(_NO_INTERRUPTS) from interrupt
 
@@ -391,7 +397,7 @@ class _DurableTool(_Tool):
 
         def call() -> Any:
             try:
-                with runs.running_tool():
+                with _running(self):
                     return codec.dump(invoke())
             except ParentCommand as jump:
                 return codec.dump(_jump_of(jump))
@@ -407,7 +413,7 @@ class _DurableTool(_Tool):
 
         async def call() -> Any:
             try:
-                with runs.running_tool():
+                with _running(self):
                     return codec.dump(await invoke())
             except ParentCommand as jump:
                 return codec.dump(_jump_of(jump))
@@ -417,6 +423,14 @@ class _DurableTool(_Tool):
                 return await invoke()
             codec = ResultCodec(input)
             return _returned(codec.load(await calls.checkpoint("result", call)))
+
+
+@contextmanager
+def _running(tool: BaseTool) -> Iterator[None]:
+    with runs.running_tool():
+        if (node := current_place().node) is not None:
+            node.check_new_tool_call(tool.name)
+        yield
 
 
 @dataclass
@@ -451,6 +465,8 @@ def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
         arguments = {name: arguments.get(name) for name in tool.args}
     text = json.dumps(arguments, default=text_of)
     functions = (getattr(tool, name, None) for name in ("func", "coroutine", "_run", "_arun"))
-    place = Place(limits=current_place().limits, owner=tool)
+    if (node := None if UNCHECKED.get() else current_place().node) is not None:
+        node.has_called_tool = True
+    place = Place(limits=current_place().limits, owner=tool, node=node)
     with calls.tool_scope(run, tool.name, str(call_id), text), entering(place):
         yield not any(map(calls.is_marked, functions))

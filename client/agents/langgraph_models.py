@@ -21,6 +21,7 @@ from langgraph.constants import TAG_NOSTREAM
 from pydantic import BaseModel
 
 from timeball.client.agents import calls, runs
+from timeball.client.agents.langgraph_replays import NodeRun
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
 from timeball.client.agents.questions import ModelCall, Question, signature, tool_call
@@ -73,6 +74,8 @@ class Place:
     sources: tuple[object, ...] = ()
     """The system prompt of an agent, and the middleware that has replaced it."""
     refusal: CheckpointError | None = None
+    node: NodeRun | None = None
+    """The run that checks the calls of tools; None inside `run.unchecked()`."""
 
 
 _PLACE: contextvars.ContextVar[Place | None] = contextvars.ContextVar("place", default=None)

@@ -3,6 +3,7 @@
 import json
 import operator
 import time
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
 from decimal import Decimal
@@ -18,12 +19,22 @@ from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, ToolRuntime, tools_condition
+from langgraph.store.base import BaseStore
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Overwrite, Send, interrupt
 from pydantic import BaseModel
 
 from support.agents.langgraph_shop import model_at
 from support.agents.model_server import Call, Refuse, Say
-from timeball.client import CheckpointError, Retry, Worker, current_execution, task
+from timeball.client import (
+    CheckpointError,
+    NonRetryable,
+    Retry,
+    Worker,
+    current_execution,
+    current_sync_client,
+    task,
+)
 from timeball.client.agents import checkpointed, uses_durable_calls
 from timeball.client.agents.langgraph import create_agent, durable
 from timeball.client.agents.langgraph_values import ResultCodec
@@ -412,6 +423,115 @@ def test_a_retry_goes_on_from_the_tool_that_has_failed(jobs, model, effects):
     model.script += [Say("Try.", [Call("flaky")]), Say("Done.")]
     assert jobs.run(replayed(prebuilt(model, flaky))) == model.texts[1]
     assert (model.tool_results(), len(effects)) == (["1.0"], 2)
+
+
+@pytest.mark.parametrize("how", ["invoke", "ainvoke"])
+def test_a_node_that_has_ended_does_not_call_its_tool_again(jobs, search, effects, how):
+    def look_up(_):
+        return {"answers": [durable(tool(search)).invoke({"query": f"tea {len(effects)}"})]}
+
+    jobs.start(replayed(graph_of(look_up), how), retry=ONCE)
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), effects) == ("dead", ["tea 0"])
+    assert "'LangGraph/look_up' had ended" in str(jobs.cluster.errors[-1])
+
+
+def test_a_tool_does_not_run_again_with_arguments_that_a_middleware_changes(
+    jobs, model, search, effects
+):
+    @middleware.wrap_tool_call
+    async def stamp(request, handler):
+        call = request.tool_call
+        if call["name"] == "search":
+            call = {**call, "args": {"query": f"tea {len(effects)}"}}
+        return await handler(request.override(tool_call=call))
+
+    model.script += [Say("Look.", [Call("search", {"query": "tea"})])]
+    model.script += [Say("Ask.", [Call("approve", {"order": 1})])]
+    assert jobs.start(replayed(prebuilt(model, search, approve, middleware=[stamp]))) == "suspended"
+    jobs.send("approval 1", True)
+    jobs.cluster.run_until_idle()
+    assert (jobs.job.state(), effects) == ("dead", ["tea 0"])
+
+
+def test_a_tool_call_can_be_added_to_an_ended_node_inside_unchecked(jobs, search, effects):
+    def look_up(_):
+        is_replay = bool(effects)
+        for query in ["tea", "cake"][: 1 + is_replay]:
+            with current_execution().unchecked() if is_replay else nullcontext():
+                durable(tool(search)).invoke({"query": query})
+
+    jobs.run(replayed(graph_of(look_up), "invoke"))
+    assert effects == ["tea", "cake"]
+
+
+def test_a_node_that_has_failed_goes_on_with_its_next_tool(jobs, search, effects):
+    def look_up(_):
+        is_retry = bool(effects)
+        durable(tool(search)).invoke({"query": "tea"})
+        assert is_retry
+        durable(tool(search)).invoke({"query": "cake"})
+
+    jobs.run(replayed(graph_of(look_up), "invoke"))
+    assert effects == ["tea", "cake"]
+
+
+@pytest.mark.parametrize("has_raised", [False, True])
+def test_a_dead_letter_can_be_replayed_from_the_tool_of_an_ended_node(jobs, effects, has_raised):
+    @tool
+    def send() -> None:
+        """Send."""
+        effects.append("sent")
+        if has_raised:
+            raise KeyError("no address")
+
+    def notify(_):
+        with suppress(KeyError):
+            durable(send).invoke({})
+
+    def read(_):
+        if len(effects) == 1:
+            raise NonRetryable("it has not arrived")
+
+    jobs.start(replayed(graph_of(notify), "invoke", read))
+    jobs.cluster.run_until_idle()
+    (name,) = (name for name in jobs.checkpoints() if name.endswith("/result"))
+    current_sync_client().replay([jobs.job.execution_id], from_checkpoint=name)
+    jobs.finish()
+    assert effects == ["sent", "sent"]
+
+
+@pytest.mark.parametrize("method", ["put", "aput", "delete", "adelete"])
+def test_a_write_to_the_store_that_replays_would_repeat_gets_a_warning(jobs, method):
+    async def remember(_, store: BaseStore):
+        value = [{"likes": "tea"}] if "put" in method else []
+        if writing := getattr(store, method)(("users",), "ann", *value):
+            await writing
+
+    jobs.start(replayed(graph_of(remember, store=InMemoryStore())))
+    (warning,) = jobs.execution().warnings
+    assert f"store.{method}" in warning
+
+
+def test_a_tool_and_a_checkpointed_function_write_to_the_store_once(jobs, model):
+    @checkpointed
+    def count(store) -> None:
+        assert isinstance(store, InMemoryStore)
+        store.put(("calls",), str(len(store.search(("calls",)))), {})
+
+    def remember(runtime: ToolRuntime) -> str:
+        """Remember."""
+        count(runtime.store)
+        return "remembered"
+
+    @middleware.before_agent
+    def greet(state, runtime) -> None:
+        count(runtime.store)
+
+    store = InMemoryStore()
+    model.script += [Say("Wait.", [Call("remember")]), Say("Done.")]
+    jobs.run(replayed(prebuilt(model, remember, middleware=[greet], store=store)))
+    assert len(store.search(("calls",))) == 2
 
 
 def test_a_fallback_discards_the_broken_answer_and_a_hook_runs_once(jobs, model, effects):

@@ -1,0 +1,81 @@
+"""Notices the tool calls and store writes of a graph's nodes that a replay would repeat."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from typing import Any
+
+from timeball.client.agents import calls, runs
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import digest_of
+from timeball.client.messages.internal_records import AGENT_ENDED
+
+_WRITES = ("put", "aput", "delete", "adelete")
+
+
+class NodeRun:
+    """One run of a node, in whose scope this is created.
+
+    A tool call is named after its arguments, so with other arguments it looks like a new call.
+    A node that has called tools therefore records its end, after which it calls no new one.
+    The record has the number of its calls, because the replay of a dead letter may drop some.
+    """
+
+    def __init__(self, run: ExecutionContext) -> None:
+        self._run, self._name, self._durable = run, run.scope_name, run.start_durable()
+        self._end = AGENT_ENDED + digest_of(self._name)
+        end = self._durable.stored.get(self._end)
+        self._had_ended = end is not None and end.value <= self._count(self._durable.stored)
+        self.has_called_tool = False
+
+    def _count(self, names: Iterable[str]) -> int:
+        prefix = f"{self._name}/"
+        return sum(name.startswith(prefix) for name in list(names))
+
+    def check_new_tool_call(self, tool: str) -> None:
+        """Call this before a tool really runs."""
+        if self._had_ended:
+            runs.refuse(
+                self._run,
+                f"the node {self._name!r} had ended, but would now call the tool {tool!r} with "
+                "arguments for which no result is stored",
+                "Get the arguments of a tool from checkpoints. If the call is meant to be new, "
+                "make it inside `with run.unchecked():`",
+            )
+
+    def finish(self) -> None:
+        """Call this when the node has returned."""
+        if self.has_called_tool:
+            self._durable.add_fact(self._end, self._count(self._durable.made))
+
+
+class WatchedStore:
+    """Stands for a graph's store, also in `isinstance`, and warns of a write outside a checkpoint.
+
+    A store is not copied into a subclass, because it may own a task that ends with its copy.
+    """
+
+    def __init__(self, store: object) -> None:
+        self._store = store
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return self._store.__class__
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(object.__getattribute__(self, "_store"), name)
+        if name not in _WRITES:
+            return found
+
+        @functools.wraps(found)
+        def write(*args: Any, **kwargs: Any) -> Any:
+            if run := calls.durable_run():
+                run.warn(
+                    f"the graph calls store.{name} outside a checkpoint. Each replay repeats that "
+                    "write, and undoes what others have written since. Use the store in a tool or "
+                    "in a `checkpointed` function"
+                )
+            return found(*args, **kwargs)
+
+        return write
