@@ -378,7 +378,8 @@ class DurableMethods(RequestMethods, NamedLimitMethods, TransactionMethods):
         """Return `name`, then "name 2" and so on, counted in each scope and again in each replay.
 
         This is for integrations with libraries that make one call after another, but from changing
-        asyncio tasks or threads. A replay must ask in the same order, which nothing checks.
+        asyncio tasks or threads. A replay must ask in the same order. Checkpoints with such names
+        are compared like those whose name repeats.
         """
         return self.start_durable().scopes.next_name(name)
 
