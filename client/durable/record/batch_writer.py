@@ -3,6 +3,10 @@
 One request is in flight, so a lone write waits for nothing and batches grow with the round trip.
 The first write of a name wins, which makes a write safe to repeat. A batch that gets no response
 may be too large for a slow link, so the next is half its size. Each success allows a quarter more.
+
+If one batch had the writes of all runs, the worker would idle while the cluster stores it, and the
+cluster while the runs go on. So a batch takes at most half of many writes, and the other half is
+sent before the runs that were answered go on. Of 200 busy runs, 100 compute while 100 wait.
 """
 
 from __future__ import annotations
@@ -26,6 +30,8 @@ log = logging.getLogger("timeball.worker")
 
 _TIMEOUT_MS = 10_000
 """After this long without a response, writes whose handlers were interrupted are given up."""
+_MANY_WRITES = 64
+"""Fewer writes take too little time to be worth a second round trip."""
 
 
 class _Write(NamedTuple):
@@ -87,12 +93,15 @@ class CheckpointWriter:
         try:
             while await self._sendable.wait():
                 size = self._batch_size
+                if len(self._unsettled) >= _MANY_WRITES:  # it includes those just answered
+                    size = min(size, (len(self._unsettled) + 1) // 2)
                 batch, self._queued = self._queued[:size], self._queued[size:]
                 if not self._queued:
                     self._sendable.clear()
                 for part in (parts := Parts(batch)):
                     await self._send(part, parts)
-                await asyncio.sleep(0)  # the handlers that were answered add their next writes
+                if len(self._unsettled) < _MANY_WRITES:
+                    await asyncio.sleep(0)  # the handlers that were answered add their next writes
         finally:
             self._closed = True
             for result in self._unsettled:

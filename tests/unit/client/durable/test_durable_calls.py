@@ -422,7 +422,8 @@ async def test_a_stale_token_stops_the_handler():
     assert events == ["ran", True, "ran"]
 
 
-async def test_concurrent_runs_share_their_writes(monkeypatch):
+@pytest.mark.parametrize(("runs", "largest"), [(30, 30), (200, 100)])
+async def test_concurrent_runs_share_their_writes_and_many_take_turns(monkeypatch, runs, largest):
     @task
     async def steps() -> None:
         for n in range(3):
@@ -437,11 +438,12 @@ async def test_concurrent_runs_share_their_writes(monkeypatch):
             return write(items, **options)
 
         monkeypatch.setattr(client, "write_checkpoints", counting)
-        await steps.submit_many(client, [()] * 30)
-        async with Worker(client, tasks=[steps], concurrency=30):
+        await steps.submit_many(client, [()] * runs)
+        async with Worker(client, tasks=[steps], concurrency=runs):
             assert await cluster.run_until_idle() == timedelta()
-    assert sum(sizes) == 90
+    assert sum(sizes) == 3 * runs
     assert len(sizes) < 15
+    assert max(sizes) == largest
 
 
 async def test_a_parent_gives_up_its_slot_while_there_is_no_room_for_its_child():
