@@ -197,6 +197,8 @@ def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
         deadlocks.fail_existing_cycles(store)
     if operation.current < feature_levels.KEY_HOLDERS_FIRST <= operation.level:
         deadlocks.reorder_lines(store)
+    if operation.current < feature_levels.KEY_RIGHTS <= operation.level:
+        deadlocks.adopt_key_rights(store)
     _start_features(store)
     return True
 
@@ -330,6 +332,8 @@ class StateMachine(StateReader):
             agenda.advance(store)
         if store.reconfigured:
             deadlocks.check_reconfigured(store)
+        if store.durable.keys.has_holders:
+            deadlocks.check_touched(store)
         if store.durable.abandoned:
             children.cancel_abandoned(store)
         if store.durable.stopped:

@@ -184,7 +184,8 @@ def admit(store: Store, execution: Execution, claimed_ms: int) -> bool:
     per_key, key = settings.max_concurrency_per_key, job.options.concurrency_key
     if per_key and key:
         leased = counts.leased_by_key.get(key, 0)
-        if store.durable.keys.capacity(job.queue, key, key_right(execution), per_key, leased) <= 0:
+        right = key_right(execution, store.level)
+        if store.durable.keys.capacity(job.queue, key, right, per_key, leased) <= 0:
             return False
     if (meter := charged_meter(store, execution)) is not None:
         if not meter.capacity(store.log_time_ms):

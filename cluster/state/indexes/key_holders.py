@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Final, TypeAlias
 
 from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS
 
 _Identity: TypeAlias = tuple[int, int]
 KeyRight: TypeAlias = tuple[int, int] | None
@@ -18,15 +19,22 @@ KeyRight: TypeAlias = tuple[int, int] | None
 OWN: Final = (0, 0)
 
 
-def key_right(execution: Execution) -> KeyRight:
+def key_right(execution: Execution, level: int = KEY_RIGHTS) -> KeyRight:
     """Return the right of a scheduled execution.
 
-    Work that has begun and holds the overdraft must go on, because holders may wait for room.
+    Work that has begun and holds the overdraft must go on, because holders may wait for room. A job
+    with `hold_key` never passes a holder, though: its replay waits like a new job.
+
+    The leader files an execution under its right, so whatever changes the right must touch the
+    execution. Only the state's rules pass `level`: earlier levels allow more than the leader needs.
     """
     table = execution.table
     if table is None:
         return None
-    return OWN if table.holds_key or (table.overdraws and execution.token) else table.key_lender
+    if table.holds_key:
+        return OWN
+    is_in_line = execution.job.options.hold_key and level >= KEY_RIGHTS
+    return OWN if table.overdraws and execution.token and not is_in_line else table.key_lender
 
 
 class KeyHolders:

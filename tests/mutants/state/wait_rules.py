@@ -203,4 +203,28 @@ RULES = (
         "",
         ["test_holder_that_waits_for_an_idle_lease_with_its_key_gets_an_error"],
     ),
+    Mutant(
+        "overdraft-lets-a-replay-pass-a-holder",
+        "A replay with `hold_key` waits for its key, also with the overdraft.",
+        "cluster/state/indexes/key_holders.py::key_right",
+        " and not is_in_line",
+        "",
+        ["test_replay_with_the_overdraft_waits_for_the_holder_of_its_key"],
+    ),
+    Mutant(
+        "leader-misses-a-new-key-right",
+        "The leader learns when the overdraft changes a right to a key.",
+        "cluster/state/apply/durable/overdraft.py::_set_overdraws",
+        "store.touched.append(execution)",
+        "pass",
+        ["test_a_job_that_waits_at_a_held_key_goes_on_when_it_gets_the_overdraft"],
+    ),
+    Mutant(
+        "lost-key-right-hides-a-cycle",
+        "The holders are checked when a job that has begun needs their key again.",
+        "cluster/state/apply/durable/deadlocks.py::check_touched",
+        "ahead.update(_rivals_of(store, one))",
+        "pass",
+        ["test_cycle_that_the_end_of_an_overdraft_closes_is_noticed"],
+    ),
 )

@@ -3,7 +3,8 @@
 An execution is *stuck* if it waits only for jobs that are stuck, or if stuck holders have all
 the places of its concurrency key. Such a cycle closes when an execution suspends or its lease
 becomes idle, so that one is chosen: its calls fail, and their children are cancelled. `waits` says
-which kinds of wait count.
+which kinds of wait count. If a cycle closes because an execution comes to need its key from the
+holders, one of those is chosen.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.schema.definitions import BUFFER_ONE, AttemptError
 from timeball.cluster.state.schema.durable import CHILD_CANCELLED, DEADLOCK, CheckpointStatus
-from timeball.cluster.state.schema.feature_levels import WAIT_RULES
+from timeball.cluster.state.schema.feature_levels import KEY_RIGHTS, WAIT_RULES
 from timeball.cluster.state.store import Store
 
 Polled = Callable[[Execution], Execution | None]
@@ -63,12 +64,43 @@ def reorder_lines(store: Store) -> None:
             store.touched.extend(job.recurrence.live[at] for at in sorted(job.recurrence.live))
 
 
+def adopt_key_rights(store: Store) -> None:
+    """End the waits that changes of the overdraft have left behind below `KEY_RIGHTS`."""
+    store.touched.extend(store.durable.holders)
+    _check_holders(store, store.durable.keys.holders_in(set(store.queues)))
+
+
+def check_touched(store: Store) -> None:
+    """Check the holders ahead of each execution that has begun, and now needs its key from them.
+
+    When they began to wait for it, it may have had a lease or the overdraft, and so was not stuck.
+    """
+    if store.level < KEY_RIGHTS:
+        return
+    ahead: set[tuple[int, int]] = set()
+    for one in store.touched:
+        if not isinstance(one, Execution) or not one.job.options.concurrency_key:
+            continue
+        if one.token and (one.state is ExecutionState.SCHEDULED or one.is_idle):
+            ahead.update(_rivals_of(store, one))
+    _check_holders(store, sorted(ahead))
+
+
 def check_reconfigured(store: Store) -> None:
     """A lower limit for the keys of a queue may close cycles among their holders."""
     if store.level >= WAIT_RULES:
-        for identity in store.durable.keys.holders_in(set(store.reconfigured)):
-            if (holder := store.execution(*identity)) is not None:
-                fail_deadlocked_calls(store, holder)
+        _check_holders(store, store.durable.keys.holders_in(set(store.reconfigured)))
+
+
+def _check_holders(store: Store, identities: list[tuple[int, int]]) -> None:
+    for identity in identities:
+        if (holder := store.execution(*identity)) is not None:
+            fail_deadlocked_calls(store, holder)
+
+
+def _rivals_of(store: Store, execution: Execution) -> list[tuple[int, int]]:
+    job, right = execution.job, key_right(execution, store.level)
+    return store.durable.keys.rivals(job.queue, job.options.concurrency_key, right)
 
 
 def check_changed(store: Store, jobs: Iterable[Job]) -> None:
@@ -154,9 +186,7 @@ class _Search:
         store, job = self._store, execution.job
         configured = store.configured.get(job.queue)
         limit = 0 if configured is None else configured.settings.max_concurrency_per_key
-        rivals = store.durable.keys.rivals(
-            job.queue, job.options.concurrency_key, key_right(execution)
-        )
+        rivals = _rivals_of(store, execution)
         self._steps += len(rivals)
         # Sorted, because a node that has loaded a snapshot has them in another order.
         return 0 < limit <= len(rivals) and all(

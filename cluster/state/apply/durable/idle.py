@@ -68,7 +68,7 @@ def _admitted_as(store: Store, execution: Execution) -> Activity:
     settings, counts, keys = configured.settings, store.queues[queue], store.durable.keys
     returning = [one.job for one in store.durable.returning if one.job.queue == queue]
     if key and (limit := settings.max_concurrency_per_key):
-        right = key_right(execution)
+        right = key_right(execution, store.level)
         if keys.capacity(queue, key, right, limit, 0) <= 0:
             return Activity.IDLE  # its place would keep the key's holder from ending
         same_key = sum(job.options.concurrency_key == key for job in returning)

@@ -33,11 +33,13 @@ from typing import Final
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import table_of
+from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus, max_table_bytes
 from timeball.cluster.state.schema.feature_levels import (
     CONTROL_RESERVE,
+    KEY_RIGHTS,
     LARGE_VALUES,
     LAST_RESORT,
     REQUESTS,
@@ -181,9 +183,18 @@ def let_through(store: Store, operation: LetThrough) -> None:
 
 def _hold(store: Store, execution: Execution) -> None:
     for one in _with_ancestors(store, execution):
-        store.will_change(one)
-        table_of(store, one).overdraws = True
+        _set_overdraws(store, one, overdraws=True)
         store.durable.holders[one] = None
+
+
+def _set_overdraws(store: Store, execution: Execution, *, overdraws: bool) -> None:
+    """The overdraft may bring a right to the concurrency key, which the leader must learn of."""
+    store.will_change(execution)
+    right = key_right(execution)
+    table_of(store, execution).overdraws = overdraws
+    has_changed = key_right(execution) != right and execution.job.options.concurrency_key
+    if has_changed and store.level >= KEY_RIGHTS:
+        store.touched.append(execution)
 
 
 def _forgive(store: Store, queue: str) -> None:
@@ -213,8 +224,7 @@ def release_paid(store: Store) -> None:
             needed.add(one)
             one = parent_of(store, one)
     for holder in [one for one in holders if one not in needed]:
-        store.will_change(holder)
-        table_of(store, holder).overdraws = False
+        _set_overdraws(store, holder, overdraws=False)
         del holders[holder]
 
 

@@ -19,6 +19,7 @@ from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     Fail,
     Failure,
+    LetThrough,
     NewJob,
     RaiseLevel,
     Release,
@@ -613,3 +614,21 @@ async def test_a_job_that_comes_due_is_not_leased_ahead_of_an_earlier_one(world)
     assert got(claim) is None
     await world.cancel_job(first[0])
     assert got(claim) == [second]
+
+
+async def test_a_job_that_waits_at_a_held_key_goes_on_when_it_gets_the_overdraft(world):
+    await world.write(RaiseLevel(world.state.level, feature_levels.SUPPORTED_LEVEL))
+    await configure(world, max_concurrency_per_key=1)
+    begun = await keyed(world, "a")
+    await create_in_order(world, options=Options("a", hold_key=True))
+    for delay_ms in (100, 9_000):
+        claim = world.start_claim()
+        await world.pass_ms(10)
+        (lease,) = claim.result()
+        await world.write(Fail([Failure(*hold_of(lease), lease.token, retry_after_ms=delay_ms)]))
+    claim = world.start_claim(wait_ms=1_000)
+    await world.pass_ms(200)
+    assert got(claim) is None
+    await world.write(LetThrough([begun], []))
+    await world.pass_ms(10)
+    assert got(claim) == [begun]

@@ -339,3 +339,67 @@ def test_holder_that_waits_for_an_idle_lease_with_its_key_gets_an_error(driver):
     driver.write(idle, "$watch", activity=Activity.RETURNING)
     assert (status(idle), idle.is_idle) == (CheckpointStatus.DONE, True)
     assert status(holder) is CheckpointStatus.FAILED
+
+
+def limit_keys(driver, limit=1):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=limit)))
+
+
+def replayed_with_the_overdraft(driver):
+    limit_keys(driver)
+    options = Options(concurrency_key="k", hold_key=True)
+    replayed, holder = driver.submit(options=options), driver.submit(options=options)
+    driver.fail(replayed)
+    driver.lease(holder)
+    driver.replay(replayed)
+    ask(driver, holder, replayed)
+    driver.apply(op.LetThrough([identity(replayed)], []))
+    driver.write(holder, "$watch", activity=Activity.IDLE)
+    assert replayed.table.overdraws
+    return replayed, holder
+
+
+def test_replay_with_the_overdraft_waits_for_the_holder_of_its_key(driver):
+    replayed, holder = replayed_with_the_overdraft(driver)
+    assert status(holder) is CheckpointStatus.TIMED_OUT
+    assert not driver.can_claim(replayed)
+
+
+def test_upgrade_ends_a_cycle_through_a_replay_with_the_overdraft():
+    driver = DurableDriver(level=16)
+    _, holder = replayed_with_the_overdraft(driver)
+    assert status(holder) is CheckpointStatus.PENDING
+    driver.apply(op.RaiseLevel(16, 17))
+    assert status(holder) is CheckpointStatus.TIMED_OUT
+    driver.check()
+
+
+def test_cycle_that_the_end_of_an_overdraft_closes_is_noticed(driver):
+    limit_keys(driver)
+    other = driver.submit(options=Options(concurrency_key="k"))
+    driver.suspend(other)
+    holder = driver.submit(options=Options(concurrency_key="k", hold_key=True))
+    wait_for(driver, holder, other)
+    driver.apply(op.LetThrough([identity(other)], []))
+    driver.suspend(holder, "wait")
+    assert status(holder) is CheckpointStatus.PENDING
+    driver.write(driver.submit(), "fits")
+    assert not other.table.overdraws
+    assert status(holder) is CheckpointStatus.FAILED
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_cycle_that_the_awaited_job_closes_by_giving_up_its_place_is_noticed(driver, is_idle):
+    limit_keys(driver, 2)
+    other = driver.submit(options=Options(concurrency_key="k"))
+    driver.sleep(other, "nap", 1_000)
+    holder = driver.submit(options=Options(concurrency_key="k", hold_key=True))
+    wait_for(driver, holder, other)
+    driver.suspend(holder, "wait")
+    limit_keys(driver)
+    assert status(holder) is CheckpointStatus.PENDING
+    if is_idle:
+        driver.write(other, "$watch", activity=Activity.IDLE)
+    else:
+        driver.suspend(other, "nap")
+    assert status(holder) is CheckpointStatus.FAILED
