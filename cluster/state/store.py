@@ -28,7 +28,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
-from timeball.cluster.state.indexes.memory import BULK_PART, RULES_PART, MemoryAccount
+from timeball.cluster.state.indexes.memory import AUDIT_PART, BULK_PART, RULES_PART, MemoryAccount
 from timeball.cluster.state.indexes.named_limits import NamedLimits
 from timeball.cluster.state.indexes.registries import (
     ApiKeys,
@@ -49,7 +49,11 @@ from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.declarations import StoreUse
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
-from timeball.cluster.state.schema.feature_levels import BOUNDED_REGISTRIES, FIRST_LEVEL
+from timeball.cluster.state.schema.feature_levels import (
+    BOUNDED_AUDIT_LOG,
+    BOUNDED_REGISTRIES,
+    FIRST_LEVEL,
+)
 from timeball.cluster.state.schema.notifications import RULE_BYTES, NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
@@ -306,20 +310,26 @@ class Store:
             + self.worker_profiles.size
             + self.outbox.size
             + self.api_keys.size
-            + self.audit.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )
         if self.notification_rules:
-            self._count_part(RULE_BYTES * len(self.notification_rules), RULES_PART)
+            self._count_part(
+                RULE_BYTES * len(self.notification_rules), RULES_PART, BOUNDED_REGISTRIES
+            )
         if self.bulk_actions.size:
-            self._count_part(self.bulk_actions.size, BULK_PART)
+            self._count_part(self.bulk_actions.size, BULK_PART, BOUNDED_REGISTRIES)
+        if self.audit.size:
+            self._count_part(self.audit.size, AUDIT_PART, BOUNDED_AUDIT_LOG)
         for part in self.staged_letter:
             self.memory.other += len(part)
 
-    def _count_part(self, size: int, part: int) -> None:
-        """Count at most a part of the budget, which may have shrunk since these were accepted."""
-        if self.level >= BOUNDED_REGISTRIES:
+    def _count_part(self, size: int, part: int, from_level: int) -> None:
+        """Count at most a part of the budget, so that these records cannot keep jobs out.
+
+        They exceed it if the budget has shrunk. The audit log also does by its summaries.
+        """
+        if self.level >= from_level:
             size = min(size, self.memory.limit // part)
         self.memory.other += size
 

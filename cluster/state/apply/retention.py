@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import notification_counts
+from timeball.cluster.state.indexes.memory import AUDIT_PART
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     Execution,
@@ -45,8 +46,6 @@ _RECEIPTS_PART: Final = 32
 _KEYS_PART: Final = 8
 _DEAD_PART: Final = 8
 """Each kind may always keep the budget divided by this."""
-_AUDIT_PART: Final = 32
-"""The audit log never keeps more, and the growth of the rest does not shrink it."""
 _SUCCEEDED: Final = ExecutionState.SUCCEEDED
 _DEAD: Final = ExecutionState.DEAD
 _ACTIVE: Final = JobState.ACTIVE
@@ -72,7 +71,7 @@ def trim(store: Store) -> None:
     if store.limits.size:
         store.limits.trim(now_ms, MAX_USES * steps)
     if store.audit.size:
-        store.audit.trim(now_ms, store.memory.limit // _AUDIT_PART, steps, store.level)
+        store.audit.trim(now_ms, store.memory.limit // AUDIT_PART, steps, store.level)
     if store.instructions:
         _trim_instructions(store, steps)
     store.count_other_bytes()

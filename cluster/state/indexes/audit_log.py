@@ -65,7 +65,7 @@ class AuditLog:
     def __init__(self) -> None:
         self.retention = AuditRetention(0, 0)
         self.size = 0
-        """The bytes of entries and summaries in the memory budget."""
+        """The bytes of entries and summaries."""
         self.dropped: dict[str, DroppedEntries] = {}
         """By action. A summary is kept until its last entry would have expired."""
         self._dropped_bytes = 0

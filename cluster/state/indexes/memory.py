@@ -27,6 +27,8 @@ RULES_PART: Final = 8
 BULK_PART: Final = 16
 """Notification rules and bulk actions may take the budget divided by these. Retention cannot remove
 them, so with its own parts they must stay below `NEW_WORK_PCT`."""
+AUDIT_PART: Final = 32
+"""The audit log may take the budget divided by this. The growth of the rest does not shrink it."""
 _DEBT_PART: Final = 6
 """Debts up to the budget divided by this do not count against new work."""
 

@@ -151,3 +151,4 @@ KEPT_ARGUMENTS: Final = 16  # an ended run of a schedule keeps those that made i
 KEY_HOLDERS_FIRST: Final = 17  # a run that holds its concurrency key leads its schedule's line
 DEBOUNCED_RUN_NOW: Final = 17  # it ends a backoff, even before the time to which the job was moved
 KEY_RIGHTS: Final = 17  # the overdraft lets no `hold_key` job pass; a lost right is checked
+BOUNDED_AUDIT_LOG: Final = 17  # its summaries count only up to its part of the budget

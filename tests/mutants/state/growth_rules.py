@@ -185,4 +185,12 @@ RULES = (
         "size",
         ["test_rules_and_actions_from_before_the_budget_shrank_leave_room_for_jobs"],
     ),
+    Mutant(
+        "audit-summaries-keep-jobs-out",
+        "The audit log counts only up to its part of the budget, also with its summaries.",
+        "cluster/state/store.py::Store.count_other_bytes",
+        "self._count_part(self.audit.size, AUDIT_PART, BOUNDED_AUDIT_LOG)",
+        "self.memory.other += self.audit.size",
+        ["test_summaries_of_dropped_audit_entries_leave_room_for_jobs"],
+    ),
 )

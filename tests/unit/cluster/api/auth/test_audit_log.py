@@ -409,6 +409,18 @@ def test_summary_of_dropped_audit_entries_is_bounded_and_lasts_as_long_as_they_w
     assert (log.machine.audit.dropped, log.machine.audit.size) == ({}, 0)
 
 
+@pytest.mark.parametrize(("level", "counted"), [(16, 30_000), (17, 32_000 // 32)])
+def test_summaries_of_dropped_audit_entries_leave_room_for_jobs(level, counted):
+    log = Log(level=level)
+    log.apply(SetBudget(Budget(32_000)))
+    for number in range(30):
+        log.act("admin", f"action{number}")
+    before, log.machine = log.machine, StateMachine()
+    log.machine.load(before.dump())
+    assert len(log.machine.audit.dropped) == 30
+    assert log.machine.memory.used == before.memory.used == counted
+
+
 @pytest.mark.parametrize("level", [15, feature_levels.SUPPORTED_LEVEL])
 def test_restore_is_audited_with_the_times_of_the_backup_and_of_the_new_start(level):
     log = Log(level=level)
