@@ -21,6 +21,7 @@ from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.methods.acquisitions import Acquisitions
 from timeball.client.durable.methods.error_writer import ErrorWriter
 from timeball.client.durable.methods.patches import Patches
+from timeball.client.durable.methods.receive_order import ReceiveOrder
 from timeball.client.durable.methods.requests import (
     CloseCall,
     NoRoom,
@@ -99,6 +100,9 @@ class CallRunner:
         self._reactions = Reactions(self._table.stored)
         self._changes = CodeChanges(self._context, self._table)
         self.agent_runs = AgentRuns(self._context, self._table)
+        self._receives = ReceiveOrder(
+            self._table, self._decision, self._interruptions.made, self._is_in_stored_order
+        )
         self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
@@ -120,6 +124,10 @@ class CallRunner:
             self._waits,
             self.time_limits.made,
         )
+
+    def _is_in_stored_order(self, blocking: bool) -> bool:
+        """Whether unchanged code would be making its calls in the order of the table."""
+        return not self.cleanup.is_due and self.agent_runs.is_only(current_branch(blocking))
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
@@ -169,11 +177,13 @@ class CallRunner:
 
     async def perform(self, call: DurableCall, blocking: bool) -> Any:
         """Return the outcome of an admitted call, or raise its error."""
+        self._receives.check_stored(call, blocking)
         finish = self._finish([call], blocking)
         if isinstance(call, TransactionCall) and self._may_run(call):
             finish = self.transactions.guard(call, finish, blocking)
         await finish
         self.agent_runs.note_outcome(call.name)
+        self._receives.note_outcome(call, blocking)
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
             await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)
@@ -268,6 +278,8 @@ class CallRunner:
                     self.cleanup.raise_now(True)
                 await self._waits.until_cancelled(calls[0].name, task, self.cleanup)
             if is_new := not any(table.is_settled(call.name) for call in calls):
+                if calls[0].name not in table.stored:
+                    self._receives.check_new(calls[0], blocking)
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):

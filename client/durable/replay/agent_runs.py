@@ -125,7 +125,7 @@ class AgentRuns:
             if self._recent or call.name in self._facts:
                 self._note_receive(call.name, branch)
         is_early = self._unreached and call.kind == "value" and call.name not in self._table.stored
-        if is_early and self._is_only(branch):
+        if is_early and self.is_only(branch):
             self.added_calls.append(call.name)
 
     def note_outcome(self, name: str) -> None:
@@ -186,7 +186,8 @@ class AgentRuns:
             return is_observed(branch.get_loop()) and branch not in ORIGINS
         return branch is HANDLER_THREADS.get(self._context)
 
-    def _is_only(self, branch: object) -> bool:
+    def is_only(self, branch: object) -> bool:
+        """Whether this is the handler's own task or thread, and no other is running."""
         if branch is HANDLER_THREADS.get(self._context):
             return not any(thread.is_alive() for thread in threads_of(self._context))
         return is_alone(branch)

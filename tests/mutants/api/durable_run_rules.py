@@ -11,6 +11,22 @@ MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
     Mutant(
+        "stored-message-follows-other-calls",
+        "A stored receive is refused if other calls have replaced those before it.",
+        "client/durable/methods/receive_order.py::ReceiveOrder.check_stored",
+        "if furthest > place and",
+        "if False and",
+        ["test_an_approval_does_not_go_to_another_question"],
+    ),
+    Mutant(
+        "new-call-acts-on-earlier-message",
+        "No new call is made between two stored receives of one name.",
+        "client/durable/methods/receive_order.py::ReceiveOrder.check_new",
+        "if self._taken and",
+        "if False and",
+        ["test_an_approval_does_not_go_to_another_question"],
+    ),
+    Mutant(
         "caught-mismatch-allows-effects",
         "A task that has caught a mismatch enqueues, sends and writes nothing.",
         "client/durable/run.py::DurableRun.raise_if_failed",
