@@ -39,6 +39,7 @@ TIMETABLES_BEYOND_RANDOM_SEEDS = {
     "paused-schedule-advances",
     "running-is-not-cancelled",
     "overlap-slot-is-not-passed-on",
+    "replay-overtakes-the-key-holder",
     "stale-advance-is-applied",
     "schedule-advances-twice",
     "timetable-skips-a-backfill",
