@@ -77,6 +77,8 @@ class ResultTypes(Answer, frozen=True, omit_defaults=True):
     """What differs, if the task's return annotation and the hints do not restore the value."""
     actual_type: str = ""
     """Identifies another annotation that does restore it, if there is one."""
+    utc_offsets: Sequence[int] = ()
+    """Of each timestamp in the value, in order and in seconds."""
 
 
 def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:

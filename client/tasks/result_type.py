@@ -27,7 +27,7 @@ from timeball.client.messages import (
     split_result,
 )
 from timeball.client.transport.flow import encode_request
-from timeball.client.values import codecs, numpy_values
+from timeball.client.values import codecs, numpy_values, utc_offsets
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys
 from timeball.client.values.plain import pack, to_plain, with_native_types
@@ -89,8 +89,13 @@ class ResultType:
             return ResultNotStored(_fault(kind, result, error))
         if len(packed) > MAX_STORED_BYTES:
             return stored
+        has_timestamps = utc_offsets.TIMESTAMP.search(packed) is not None
         del packed
         types = _describe(result, plain, kind) if self.is_checked else ResultTypes()
+        if has_timestamps and self.is_checked:
+            with suppress(TypeError, ValueError):  # only MessagePack can encode it
+                builtins = with_native_types(kind.adapt(result), str_keys=other_keys)
+                types = msgspec.structs.replace(types, utc_offsets=utc_offsets.offsets_in(builtins))
         if types == ResultTypes() and split_result(plain)[1] is None:
             return stored
         typed = {TYPES_KEY: types, "value": stored}

@@ -24,6 +24,7 @@ from timeball.client.messages import ParentResult, ResultTypes, split_result
 from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.result_type import ResultType
+from timeball.client.values.utc_offsets import with_offsets
 from timeball.client.values.value_types import (
     ANY,
     ValueType,
@@ -131,13 +132,14 @@ class _Argument:
     def as_stored(self) -> tuple[Any, list[TypeHint]]:
         """Return the argument and its hints, for the parameter's own annotation to decode."""
         hints: list[TypeHint] = []
+        results = [parent.result for parent in self._parents]
         for index, parent in enumerate(self._parents):
             if types := parent.result_types:
                 if types.altered:
                     self._actual_type(parent, types)
                 at: TypeHint = [self._name, index] if self._is_list else [self._name]
                 hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
-        results = [parent.result for parent in self._parents]
+                results[index] = with_offsets(parent.result, types.utc_offsets)
         if hints:  # they change values in place, and another argument may share this one
             results = copy.deepcopy(results)
         return results if self._is_list else results[0], hints

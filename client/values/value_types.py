@@ -40,6 +40,7 @@ from timeball.client.values.record_defaults import note_records
 from timeball.client.values.renamed_fields import FieldCheck
 from timeball.client.values.rewriting import INSIDE, Altered, alternatives, rewrite
 from timeball.client.values.set_order import sort_sets
+from timeball.client.values.utc_offsets import with_offsets
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
@@ -240,6 +241,8 @@ def _script_name() -> str:
 
 def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
     """Convert a stored result and apply its hints. Raises ValueError."""
+    if types is not None:
+        stored = with_offsets(stored, types.utc_offsets)
     if types is None or not types.hints:
         return kind.decode_stored(stored)
     values = {"result": kind.decode_stored(copy.deepcopy(stored))}

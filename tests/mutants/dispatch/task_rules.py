@@ -136,6 +136,14 @@ RULES = (
         ["test_an_old_server_gets_the_reports_without_output"],
     ),
     Mutant(
+        "result-loses-its-utc-offset",
+        "A datetime in a result keeps its UTC offset.",
+        "client/values/utc_offsets.py::with_offsets",
+        "if offsets else",
+        "if False else",
+        ["test_datetime_in_a_result_keeps_its_date_and_hour"],
+    ),
+    Mutant(
         "enqueue-keeps-the-schedule",
         "`enqueue` runs a periodic task once.",
         "client/tasks/enqueue.py::_once",

@@ -4,15 +4,18 @@ import asyncio
 import copy
 import functools
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
 
+from timeball import Workflow
 from timeball.client import (
     Client,
     JobCreated,
@@ -65,6 +68,48 @@ async def test_the_result_has_the_return_type_and_retries_are_awaited():
         job = await bill.submit(client)
         assert await job.result() == [INVOICE]
         assert await bill.result(cluster.client(), job.execution_id) == [INVOICE]
+
+
+@pytest.mark.parametrize("year", [1960, 2026, 2600])  # MessagePack has three forms of timestamp
+@pytest.mark.parametrize(
+    ("annotation", "wrap", "unwrap"),
+    [
+        (datetime, lambda time: time, lambda time: time),
+        (str | datetime, lambda time: time, lambda time: time),
+        (Any, lambda time: {"at": (INVOICE.sent, {time})}, lambda value: min(value["at"][1])),
+        (Invoice, lambda time: replace(INVOICE, sent=time), lambda invoice: invoice.sent),
+    ],
+)
+def test_datetime_in_a_result_keeps_its_date_and_hour(
+    timeball_immediate, annotation, wrap, unwrap, year
+):
+    midnight = datetime(year, 3, 1, tzinfo=ZoneInfo("Asia/Tokyo"))
+
+    @task
+    def first() -> annotation:
+        return wrap(midnight)
+
+    @task
+    def show(value: annotation) -> str:
+        return unwrap(value).isoformat()
+
+    @task
+    async def call() -> str:
+        return unwrap(await current_execution().call("first", first.step())).isoformat()
+
+    assert unwrap(first.enqueue().result()).isoformat() == midnight.isoformat()
+    assert Workflow(show.step(first.step().output)).enqueue().result() == midnight.isoformat()
+    assert call.enqueue().result() == midnight.isoformat()
+
+
+def test_stored_result_has_a_timestamp_for_a_datetime_with_an_offset(timeball_immediate):
+    midnight = datetime(2026, 3, 1, tzinfo=ZoneInfo("Asia/Tokyo"))
+
+    @task
+    def first() -> datetime:
+        return midnight
+
+    assert timeball_immediate.client().execution(first.enqueue().execution_id).result == midnight
 
 
 def test_a_sync_client_gives_results_and_remote_tracebacks():
