@@ -79,9 +79,9 @@ def begin_call(call: ExecutionContext, jobs: list[ExecutionContext], is_last: bo
         for other in map(headers_in, payloads):
             headers = {name: value for name, value in headers.items() if other.get(name) == value}
         own["headers"] = headers
-    if names := names_in(payloads[0]):
-        own["sensitive"] = sorted(names)
-        own["args"] = {min(names): [arguments_in(payload) for payload in payloads]}
+    if marked := list(filter(names_in, payloads)):  # a job may have inherited its mark
+        own["sensitive"] = names = sorted(names_in(marked[0]))
+        own["args"] = {names[0]: list(map(arguments_in, marked))}
 
 
 def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:

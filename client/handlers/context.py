@@ -348,6 +348,12 @@ class ExecutionContext(DurableMethods):
     def _follow_ups(self) -> FollowUps:
         if self.durable is not None:
             self.durable.refuse_in_checkpoint("a follow-up")
+        if self not in self.notes.get(BATCH_NOTE, (self,)):
+            self.warn(
+                "the follow-ups of a whole batch go with one of its jobs, and are lost if the "
+                "cluster refuses that job's completion. Add each to the context of its own job, "
+                "from current_execution().batch"
+            )
         with _lock:
             if self.follow_ups is None:
                 self.follow_ups = FollowUps()
@@ -559,7 +565,10 @@ def masker_of(context: ExecutionContext | None) -> Masker | None:
 def mark_sensitive(
     context: ExecutionContext, names: Collection[str], decoded: Mapping[str, Any] | None = None
 ) -> None:
-    """Mask a task's own sensitive arguments too, which a payload made by hand does not list."""
+    """Record the values to mask, before the task can change them.
+
+    `names` are the task's own sensitive arguments, which a payload made by hand does not list.
+    """
     payload = context.payload
     context.notes[MASKER_NOTE] = Masker(
         {*names, *names_in(payload)}, arguments_in(payload), decoded

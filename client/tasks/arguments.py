@@ -31,6 +31,7 @@ from timeball.client.values.plain import (
     CODEC_HINT,
     apply_hints,
     convert,
+    copy_plain,
     find_hints,
     with_native_types,
 )
@@ -179,6 +180,8 @@ class Parameters:
         left_out: frozenset[str] | None = None,
     ) -> dict[str, Any]:
         """Return the function's keyword arguments, except `left_out`. Raises `InvalidArguments`."""
+        if hints:  # they change values in place, and `args` may be decoded again
+            args = copy_plain(args)
         try:
             values = self._convert(args, self._define_partial(left_out) if left_out else self._type)
         except Altered as altered:

@@ -6,6 +6,7 @@ with several jobs, see `handlers.batches`.
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import os
@@ -59,6 +60,7 @@ from timeball.client.tasks.step_arguments import (
 )
 from timeball.client.values.annotations import fields_of, members, resolve, signature_of
 from timeball.client.values.numpy_values import is_array_class
+from timeball.client.values.plain import copy_plain
 from timeball.client.values.value_types import item_type
 from timeball.client.workflows.steps import INPUTS
 
@@ -167,13 +169,14 @@ class BatchTask(Task[[T], R]):
         await hooks.after(outcomes, None)
 
     async def _decode(self, job: ExecutionContext, blocking: bool) -> dict[str, Any]:
+        """Decode a copy, because the function may change an item that a later call gets too."""
         if self.sensitive:
             mark_sensitive(job, self.sensitive)
-        envelope = envelope_of(job.payload)
+        envelope = envelope_of(copy_plain(job.payload))
         if INPUTS not in envelope.args or job.step is None:
             return self._parameters.decode(envelope.args, envelope.types)
         parents = read_parents_blocking(job) if blocking else await read_parents(job)
-        return decode_with_parents(self._parameters, envelope, parents)
+        return decode_with_parents(self._parameters, envelope, copy.deepcopy(parents))
 
     async def _results(
         self, call: ExecutionContext, jobs: list[ExecutionContext], items: list[Any], blocking: bool
@@ -187,10 +190,11 @@ class BatchTask(Task[[T], R]):
             context.task_call = self._parameters, {self._argument: item}  # for `hold_limit`
         given = items.copy()
         function: Callable[[], Any] = partial(self._of_list, given)
-        if self.sensitive:  # the error of one job may quote the item of another
+        if self.sensitive:
             mark_sensitive(call, self.sensitive, {self._argument: items})
-            for job in jobs:
-                job.notes[MASKER_NOTE] = call.notes[MASKER_NOTE]
+        if (masker := call.masker()) is not None:
+            for job in jobs:  # the error of one may quote the item of another
+                job.notes[MASKER_NOTE] = masker
         if self._limits is not None:
             limited = self._limits.call if blocking else self._limits.call_async
             function = partial(limited, function, call)

@@ -555,7 +555,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
-        if self.sensitive:
+        if self.sensitive or envelope.sensitive:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(function(**kwargs))
 
@@ -569,7 +569,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
         context.task_call = self._parameters, kwargs
-        if self.sensitive:
+        if self.sensitive or envelope.sensitive:
             mark_sensitive(context, self.sensitive, self._parameters.defaults | kwargs)
         return self._result_type.encode(await function(**kwargs))
 

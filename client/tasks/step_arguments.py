@@ -7,7 +7,6 @@ return type, so that the worker can restore the value and check it like any othe
 
 from __future__ import annotations
 
-import copy
 import functools
 import math
 from collections.abc import Mapping, Sequence
@@ -140,8 +139,6 @@ class _Argument:
                 at: TypeHint = [self._name, index] if self._is_list else [self._name]
                 hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
                 results[index] = with_offsets(parent.result, types.utc_offsets)
-        if hints:  # they change values in place, and another argument may share this one
-            results = copy.deepcopy(results)
         return results if self._is_list else results[0], hints
 
     def as_submitted(self, runs: list[_Run]) -> tuple[Any, list[TypeHint]]:

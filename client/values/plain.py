@@ -308,6 +308,13 @@ def remove_tags(plain: Any) -> Any:
     return rewrite(plain, untagged)
 
 
+def copy_plain(plain: Any) -> Any:
+    """Copy the lists and maps of stored data. A value that is decoded as `Any` shares them."""
+    if type(plain) is dict:
+        return {key: copy_plain(item) for key, item in plain.items()}
+    return list(map(copy_plain, plain)) if type(plain) is list else plain
+
+
 def _check_storable(plain: Any, depth: int) -> None:
     """Refuse here, by argument, what a node would refuse for the whole payload."""
     if type(plain) is float and not math.isfinite(plain):

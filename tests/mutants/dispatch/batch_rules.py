@@ -107,6 +107,22 @@ RULES = (
         ["test_halved_call_adds_each_follow_up_once"],
     ),
     Mutant(
+        "halves-get-changed-items",
+        "Each call gets the items as they were enqueued.",
+        "client/tasks/batch.py::BatchTask._decode",
+        "copy_plain(job.payload)",
+        "job.payload",
+        ["test_later_calls_get_the_items_as_they_were_enqueued"],
+    ),
+    Mutant(
+        "first-job-decides-the-masks",
+        "A call masks the sensitive item of any of its jobs.",
+        "client/handlers/batches.py::begin_call",
+        "filter(names_in, payloads)",
+        "filter(names_in, payloads[:1])",
+        ["test_item_that_a_sensitive_task_has_passed_on_is_masked_in_every_job"],
+    ),
+    Mutant(
         "batch-does-not-wait",
         "The leader offers a batch only when it is full or has waited.",
         f"{GATES}._gathers",

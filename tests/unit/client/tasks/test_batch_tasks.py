@@ -1,11 +1,13 @@
 """Batch tasks, with real workers in virtual time and inline."""
 
 import asyncio
+import logging
 import sqlite3
 from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import date, timedelta
+from typing import Any
 
 import numpy as np
 import pytest
@@ -350,6 +352,59 @@ async def test_halved_call_adds_each_follow_up_once(app, calls):
     assert sorted(number for call in calls for number in call) == [0, 1, 2]
 
 
+async def test_follow_up_of_a_whole_call_gets_a_warning(app, calls):
+    double = doubler(app, calls)
+
+    @app.batch(size=2)
+    async def announce(numbers: list[int]) -> None:
+        current_execution().follow_up(map(double.step, numbers))
+
+    async with VirtualCluster(tasks=app) as cluster:
+        jobs = await announce.aenqueue_many(each(range(2)))
+        await cluster.run_until_idle()
+        [warning] = (await cluster.client().execution(jobs[1].id)).warnings
+    assert "current_execution().batch" in str(warning)
+    assert calls == [[0, 1]]
+
+
+@pytest.mark.parametrize("are_outputs", [False, True])
+async def test_later_calls_get_the_items_as_they_were_enqueued(app, calls, are_outputs):
+    @app.task
+    async def fetch(price: int) -> dict[str, Any]:
+        return {"order": {"price": price}}
+
+    @app.batch(size=4, retry=ONCE)
+    async def store(rows: list[dict[str, Any]]) -> None:
+        for row in rows:
+            row["order"]["price"] *= 100
+        if any(row["order"]["price"] < 0 for row in rows):
+            raise ValueError("negative")
+        calls.extend(row["order"]["price"] for row in rows)
+
+    prices = (1, 2, 3, -1)
+    rows = [fetch.step(n).output if are_outputs else {"order": {"price": n}} for n in prices]
+    async with VirtualCluster(tasks=app) as cluster:
+        await Workflow(*map(store.step, rows)).submit(cluster.client())
+        await cluster.run_until_idle()
+    assert sorted(calls) == [100, 200, 300]
+
+
+async def test_arguments_with_type_hints_can_be_decoded_twice(calls):
+    async def twice(context, call_next):
+        await call_next(context)
+        return await call_next(context)
+
+    app, sent = App("shop", middleware=[twice]), {"week": {"days": {date(2030, 1, 1)}}}
+
+    @app.task(retry=ONCE)
+    async def plan(calendar: dict[str, Any]) -> None:
+        calls.append(calendar)
+
+    async with VirtualCluster(tasks=app):
+        await (await plan.aenqueue(sent)).result()
+    assert calls == [sent, sent]
+
+
 async def test_job_with_an_edited_item_shares_no_call_with_its_former_key(app):
     @app.batch(size=3, per="index")
     async def indexes(documents: list[Document]) -> list[str]:
@@ -497,6 +552,28 @@ async def test_no_error_or_key_shows_a_sensitive_item_of_any_job(app):
         listed = [view async for view in cluster.client().jobs()]
     assert "rejected" in attempts[0].message
     assert "secret" not in repr((attempts, listed))
+
+
+@pytest.mark.parametrize("others", [0, 1])
+async def test_item_that_a_sensitive_task_has_passed_on_is_masked_in_every_job(app, caplog, others):
+    @app.batch(size=2, wait=10 * SECOND, retry=ONCE)
+    async def send(requests: list[dict[str, Any]]) -> list[Exception]:
+        tokens = [request["headers"].pop("token") for request in requests]
+        logging.getLogger("shop").warning("sending %s", tokens)
+        return [ValueError(f"rejected {tokens}")] * len(tokens)
+
+    @app.task(sensitive=["token"])
+    async def log_in(token: str) -> None:
+        await send.aenqueue({"headers": {"token": token}})
+
+    async with VirtualCluster(tasks=app) as cluster:
+        await send.aenqueue_many(each(others * [{"headers": {"token": "public"}}]))
+        await log_in.aenqueue("secret")
+        await cluster.run_until_idle()
+        client = cluster.client()
+        attempts = [(await client.execution(x.execution_id)).attempts async for x in client.dead()]
+    assert ["***" in attempt.message for [attempt] in attempts] == (1 + others) * [True]
+    assert "secret" not in f"{attempts} {caplog.text}"
 
 
 async def test_middleware_wraps_each_call_and_hooks_each_job(calls):
