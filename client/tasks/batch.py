@@ -161,8 +161,12 @@ class BatchTask(Task[[T], R]):
                 await hooks.after(outcomes, error)
             raise
         for job, result in zip(live, results, strict=True):
-            if job.follow_ups is not None:
-                job.follow_ups.finish_blocking() if blocking else await job.follow_ups.finish()
+            if job.follow_ups is not None and not isinstance(result, BaseException):
+                try:
+                    job.follow_ups.finish_blocking() if blocking else await job.follow_ups.finish()
+                except Exception as error:  # noqa: BLE001 (the other jobs must not run again)
+                    outcomes[job.token] = error
+                    continue
             outcomes[job.delivery.token] = None if result is None else self._outcome(result, job)
             if hooks.runs and not isinstance(result, BaseException):
                 hooks.runs[job].result = result

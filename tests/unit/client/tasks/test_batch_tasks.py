@@ -352,6 +352,27 @@ async def test_halved_call_adds_each_follow_up_once(app, calls):
     assert sorted(number for call in calls for number in call) == [0, 1, 2]
 
 
+async def test_follow_up_that_a_hook_refuses_fails_only_its_job(app, calls):
+    double = doubler(app, [])
+
+    @double.before_enqueue
+    async def check(job):
+        if job.arguments["numbers"] == 1:
+            raise ValueError("refused")
+
+    @app.batch(size=3, retry=ONCE)
+    async def announce(numbers: list[int]) -> None:
+        calls.append(numbers)
+        for job, number in zip(current_execution().batch, numbers, strict=True):
+            job.follow_up(double.step(number))
+
+    async with VirtualCluster(tasks=app) as cluster:
+        jobs = await announce.aenqueue_many(each(range(3)))
+        await cluster.run_until_idle()
+        assert [await job.state() for job in jobs] == ["succeeded", "dead", "succeeded"]
+    assert calls == [[0, 1, 2]]
+
+
 async def test_follow_up_of_a_whole_call_gets_a_warning(app, calls):
     double = doubler(app, calls)
 
