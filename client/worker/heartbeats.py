@@ -32,14 +32,16 @@ class LeaseKeeper:
     """Sends the heartbeats of all leases, with at most one request in flight.
 
     The callbacks run in the worker's loop. `interrupted` gets a lease that was lost or whose job
-    was cancelled, `wanted` a buffered one that an idle worker could run, and `denied` the
-    rejection of the API key. Unless they say otherwise, plain methods work in any thread.
+    was cancelled, `frozen` those that expired because this process did not run, `wanted` a
+    buffered one that an idle worker could run, and `denied` the rejection of the API key. Unless
+    they say otherwise, plain methods work in any thread.
     """
 
     def __init__(
         self,
         client: Client,
         interrupted: Callable[[Lease], None],
+        frozen: Callable[[list[Lease]], None],
         wanted: Callable[[Lease], None],
         instructed: Callable[[Instruction], None],
         denied: Callable[[Exception], None],
@@ -55,6 +57,7 @@ class LeaseKeeper:
         """By token."""
         self._client = client
         self._interrupted = interrupted
+        self._frozen = frozen
         self._wanted = wanted
         self._instructed = instructed
         self._denied = denied
@@ -193,13 +196,18 @@ class LeaseKeeper:
 
     def expire_overdue(self) -> None:
         """Give up the leases whose local deadline has passed."""
-        now_ms = self.now_ms()
+        now_ms, frozen = self.now_ms(), []
         for lease in list(self.leases.values()):
             if lease.deadline_ms <= now_ms:
                 if self.holds_timeouts is False or not lease.outlast_timeout(now_ms):
                     self.drop(lease)
+                # In an outage, heartbeats are still tried, and each try moves `beat_due_ms`.
+                if lease.started and now_ms - lease.beat_due_ms > lease.delivery.lease_ms // 2:
+                    frozen.append(lease)
                 lease.expire()
                 self._interrupt(lease)
+        if frozen:
+            post(self._loop, self._frozen, frozen)
 
     def timeouts_refused(self) -> None:
         """Leave timeouts to the cluster for a while: it is too old to let a worker report them."""

@@ -79,6 +79,7 @@ class Session:
         self._keeper = keeper = LeaseKeeper(
             client,
             interrupted=self._interrupted,
+            frozen=self._warn_of_freeze,
             wanted=lambda lease: self.fetchers[lease.queue].release_buffer(),
             instructed=self._instructed,
             denied=self._fail,
@@ -225,6 +226,15 @@ class Session:
             lease = lease.call
         self.fetchers[lease.queue].slots.interrupt(lease)
         self.stopping_handlers.watch(lease)
+
+    def _warn_of_freeze(self, leases: list[Lease]) -> None:
+        log.warning(
+            "worker %s could not run, so it sent no heartbeats and its jobs may run again. Its "
+            'process was suspended, or C code held the GIL: give such a task run_in="process", or '
+            "raise --lease. It was running %s",
+            self._name,
+            ", ".join(map(self._shared.describe, leases)),
+        )
 
     def _start_settled(self, lease: Lease, committed: bool) -> None:
         self.fetchers[lease.queue].slots.start_settled(lease, committed)

@@ -225,3 +225,25 @@ async def test_the_duration_of_an_attempt_includes_the_time_before_its_first_hea
         (attempt,) = (await client.wait(job.execution_id)).attempts
     began, ended = map(datetime.fromisoformat, (attempt.started_at, attempt.finished_at))
     assert (ended - began).total_seconds() == pytest.approx(4, abs=0.1)
+
+
+@pytest.mark.parametrize("cause", ["frozen", "frozen until its end", "outage"])
+async def test_a_lease_that_expires_in_a_frozen_process_is_logged_with_its_cause(
+    cluster, cause, caplog
+):
+    async def crunch(context):
+        if context.attempt > 1:
+            return
+        await asyncio.sleep(1)
+        if cause == "outage":
+            with cluster.unreachable():
+                await asyncio.sleep(25)
+        cluster._time._now_s += 25  # time passes while nothing else runs
+        if cause == "frozen":
+            await asyncio.sleep(1)
+
+    async with Worker(client := cluster.client(), "default", crunch):
+        job = await client.create(retry=THRICE)
+        await cluster.advance(minutes=1)
+    named = [line for line in caplog.messages if "held the GIL" in line]
+    assert [job.execution_id in line for line in named] == ([] if cause == "outage" else [True])
