@@ -29,6 +29,7 @@ from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, unwrap_snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import (
+    ResultNotStored,
     encode_result,
     failed,
     is_final,
@@ -250,7 +251,8 @@ class InlineWorker:
             try:
                 report, following = self._report(context, success, claim)
             except TimeballError as rejection:
-                raise FollowUpsRefused(f"the cluster rejected it ({rejection})") from rejection
+                kind = ResultNotStored if context.follow_ups is None else FollowUpsRefused
+                raise kind(f"the cluster rejected it ({rejection})") from rejection
         except (Exception, SystemExit) as error:  # noqa: BLE001 (it is the attempt's outcome)
             fields = failed(error, context)._asdict()
             failure = Failure(delivery.execution_id, delivery.token, **fields)
