@@ -73,6 +73,12 @@ class Decision:
     def _snoozing(self, snooze: Snooze) -> Suspension:
         """The next run starts from the top, so it enqueues and writes again."""
         drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
+        if drop:
+            self._context.warn(
+                "the task has raised Snooze, so it repeats the enqueues and messages that it made "
+                "before its stored calls. Make those in a checkpoint. If one is meant to be "
+                "repeated, make it after the last durable call"
+            )
         drop += [STREAMS_CHECKPOINT] if self.has_written else []
         return self.report(delay_ms=snooze.delay_ms, drop=drop or None)
 

@@ -96,7 +96,7 @@ async def test_an_enqueue_whose_arguments_change_is_sent_with_a_warning(caplog):
 
 
 @pytest.mark.parametrize("how", ["retry", "snooze", "snooze after a checkpoint", "restart"])
-async def test_a_run_that_begins_afresh_enqueues_again(how):
+async def test_a_run_that_begins_afresh_enqueues_again(how, caplog):
     runs = []
 
     async def body(run):
@@ -109,6 +109,7 @@ async def test_a_run_that_begins_afresh_enqueues_again(how):
             raise ConnectionError if how == "retry" else Snooze(HOUR)
 
     assert await mails_of(body) == ["ann", "ann"]
+    assert ("so it repeats the enqueues" in caplog.text) == (how == "snooze after a checkpoint")
 
 
 async def test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped(tmp_path, caplog):
