@@ -28,6 +28,7 @@ from timeball.client.durable.errors import (
     ChildFailed,
     ReceiveTimeout,
 )
+from timeball.client.durable.observed.branches import current_branch, is_alone
 from timeball.client.durable.record.checkpoint_values import (
     HANDLES_KEY,
     decode_value,
@@ -38,6 +39,7 @@ from timeball.client.durable.record.checkpoint_values import (
 )
 from timeball.client.durable.record.handles import has_handles, with_handles, without_handles
 from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
+from timeball.client.handlers.context import current_execution
 from timeball.client.handlers.durable_methods import StreamNames
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
@@ -56,6 +58,7 @@ from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SK
 from timeball.client.runtime import django_project
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
+from timeball.client.values.bindings import Binding, hashes_of_value, is_part_of
 from timeball.client.values.hashes import (
     exact_hash_of,
     hash_of,
@@ -154,6 +157,7 @@ class ValueCall(DurableCall):
                 f"checkpoint({name!r}, function, *args) instead of calling the function"
             )
         self._function, self._args, self._kwargs = function, args, kwargs
+        self._binding = Binding(function, args, kwargs)
         find_type = whole_return_type if kwargs.get("stream") is True else return_type
         self._type = _checked(find_type, function, f"checkpoint {name!r}")
 
@@ -169,6 +173,8 @@ class ValueCall(DurableCall):
 
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
+        # Other branches may well assign the fields of `self` meanwhile.
+        warn_of_changes = self._watch_data(blocking or is_alone(current_branch(blocking)))
         if blocking:
             value = call()
         elif is_async(self._function):
@@ -178,7 +184,25 @@ class ValueCall(DurableCall):
             value = await run_in_thread(call, self.in_thread)
         if inspect.isawaitable(value):
             value = wait_blocking(value) if blocking else await value
+        warn_of_changes(value)
         return self._encode(value)
+
+    def _watch_data(self, with_shared: bool) -> Callable[[object], None]:
+        """Return what to call with the function's value. Only that value reaches a replay."""
+        data = self._binding.data(with_shared) if self.call_hash else {}
+        before = {name: hashes_of_value(each) for name, each in data.items()}
+
+        def warn_of_changes(value: object) -> None:
+            for name, each in data.items():
+                if not is_part_of(each, value) and hashes_of_value(each) != before[name]:
+                    current_execution().warn(
+                        f"{name} of checkpoint {self.given_name!r} has changed while its function "
+                        "ran. A replay skips that function, so its changes are lost at the next "
+                        "wait or retry. Return the value instead, or make the call inside "
+                        "`with run.unchecked():` if the task does not need it"
+                    )
+
+        return warn_of_changes
 
     async def outlast(self) -> Fields | None:
         """Return what to write for a cancelled call; None if its function has been stopped."""
@@ -209,12 +233,17 @@ class ValueCall(DurableCall):
             raise self.mismatch(f"its value is not of the function's type ({error})") from None
 
     def may_repeat(self, failed: DurableCall) -> bool:
-        if not isinstance(failed, ValueCall):
+        if not (isinstance(failed, ValueCall) and self._binding.is_same_call(failed._binding)):
             return False
-        try:
-            return bool((self._args, self._kwargs) == (failed._args, failed._kwargs))
-        except Exception:  # noqa: BLE001 (arrays and the like cannot be compared)
-            return True
+        run = current_execution(required=False)
+        if run and self.call_hash and self._binding.has_other_variables(failed._binding):
+            run.warn(
+                f"checkpoint {self.given_name!r} has raised, and its next call counts as a retry "
+                "with the same checkpoint_key, although the function's closure has other values. "
+                "If that call is for another item, pass the item as an argument or put it in the "
+                "name. Otherwise make the call inside `with run.unchecked():`"
+            )
+        return True
 
 
 class SleepCall(DurableCall):

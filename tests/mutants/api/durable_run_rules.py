@@ -131,6 +131,14 @@ RULES = (
         ["test_a_retry_loop_around_a_checkpoint_cannot_repeat_its_effect"],
     ),
     Mutant(
+        "next-item-gets-the-key-of-a-failed-one",
+        "A call for another item is no retry, however its function is bound to the item.",
+        "client/values/bindings.py::Binding.is_same_call",
+        "_are_alike(self._arguments | self._owner, other._arguments | other._owner)",
+        "True",
+        ["test_only_a_retry_gets_the_key_of_a_call_that_has_raised"],
+    ),
+    Mutant(
         "replay-succeeds-after-its-steps-were-undone",
         "The error of a checkpoint is stored before the task goes on.",
         f"{CALL_RUNNER}._settle",

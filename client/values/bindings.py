@@ -1,0 +1,119 @@
+"""`Binding`: a function with all the values that it is called with, however they are passed.
+
+`pay, order`, `partial(pay, order)`, `lambda: pay(order)` and `order.pay` all bind `order`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from types import FunctionType
+from typing import Any
+
+from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
+from timeball.client.values.record_defaults import fields_of_record
+
+
+class Binding:
+    """Refers to the values that the variables had when it was created."""
+
+    def __init__(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> None:
+        self._given = args, kwargs
+        while isinstance(function, functools.partial):
+            args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+            function = function.func
+        self._function = function
+        self._name = str(getattr(function, "__qualname__", type(function).__qualname__))
+        code = function.__code__ if inspect.isfunction(function) else None
+        self._code = code and (code.co_code, code.co_names, code.co_consts)
+        """Tells lambdas apart by what they do, because a retry may be on another line."""
+        self._arguments = {f"argument {place}": each for place, each in enumerate(args, 1)}
+        self._arguments |= {f"argument {name!r}": each for name, each in kwargs.items()}
+        self._variables = _variables_of(function) if inspect.isfunction(function) else {}
+        self._owner = {"`self`": getattr(function, "__self__", function)}
+
+    def is_same_call(self, other: Binding) -> bool:
+        """Whether both do the same work. The variables of a `def` may be mere counters."""
+        return (
+            (self._name, self._code) == (other._name, other._code)
+            and _is_equal(self._given, other._given)
+            and _are_alike(self._arguments | self._owner, other._arguments | other._owner)
+            and not (self._name.endswith("<lambda>") and self.has_other_variables(other))
+        )
+
+    def has_other_variables(self, other: Binding) -> bool:
+        """Whether a function has been defined again, with other values in its closure."""
+        is_one_def = self._function == other._function and not self._name.endswith("<lambda>")
+        return not (is_one_def or _are_alike(self._variables, other._variables))
+
+    def data(self, with_shared: bool) -> dict[str, Any]:
+        """Return the containers and records that the function could change, by name.
+
+        `with_shared` adds the records that it reaches through `self` or its closure.
+        """
+        shared = self._owner | self._variables if with_shared else {}
+        return {
+            name: each
+            for name, each in (self._arguments | shared).items()
+            if (
+                name in self._arguments if isinstance(each, list | set | dict) else _is_record(each)
+            )
+        }
+
+
+def hashes_of_value(value: object) -> Hashes:
+    """Hash the content of a container or a record."""
+    return Hashes(hash_of("", [value]), exact_hash_of([value]))
+
+
+def is_part_of(value: object, whole: object) -> bool:
+    """Whether `whole` is this very object, or has it as an item or a field."""
+    parts: Iterable[object] = whole if isinstance(whole, list | tuple) else ()
+    with suppress(Exception):  # the user's class raises
+        parts = parts or (fields_of_record(whole) or {}).values()
+    return value is whole or any(value is each for each in parts)
+
+
+def _variables_of(function: FunctionType) -> dict[str, Any]:
+    code = function.__code__
+    names = reversed(code.co_varnames[: code.co_argcount])
+    found = dict(zip(names, reversed(function.__defaults__ or ()), strict=False))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=False):
+        with suppress(ValueError):  # it is not assigned yet
+            found[name] = cell.cell_contents
+    return {f"variable {name!r}": each for name, each in found.items()}
+
+
+def _is_record(value: object) -> bool:
+    with suppress(Exception):  # the user's class raises
+        return fields_of_record(value) is not None
+    return False
+
+
+def _is_equal(one: object, other: object) -> bool:
+    try:
+        return one is other or bool(one == other)
+    except Exception:  # noqa: BLE001 (arrays and the like cannot be compared)
+        return True
+
+
+def _are_alike(some: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
+    return some.keys() == others.keys() and all(
+        _is_alike(each, others[name]) for name, each in some.items()
+    )
+
+
+def _is_alike(one: object, other: object) -> bool:
+    """A retry may create its client again, so an object without `==` counts by its attributes."""
+    if type(one) is not type(other) or type(one).__eq__ is not object.__eq__:
+        return _is_equal(one, other)
+    return one is other or _hashes_of_attributes(one) == _hashes_of_attributes(other)
+
+
+def _hashes_of_attributes(value: object) -> Hashes:
+    attributes = getattr(value, "__dict__", {})
+    return hashes_of_value({name: each for name, each in attributes.items() if name[:1] != "_"})

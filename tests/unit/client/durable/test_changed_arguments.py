@@ -1,0 +1,119 @@
+"""The values that a checkpoint's function is bound to: they identify its call, and may change."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from support.tasks.replays import HOUR, result_of, started
+from timeball.client import current_execution
+
+
+class Invoice:
+    def __init__(self, number, pay):
+        self.number, self._pay = number, pay
+
+    async def pay(self) -> None:
+        await self._pay(self.number)
+
+
+def with_default(pay, number):
+    return lambda number=number: pay(number)
+
+
+def with_def(pay, number):
+    async def pay_it() -> None:
+        await pay(number)
+
+    return pay_it
+
+
+BOUND = {
+    "partial": partial,
+    "lambda": lambda pay, number: lambda: pay(number),
+    "default": with_default,
+    "method": lambda pay, number: Invoice(number, pay).pay,
+    "function": lambda pay, number: (lambda: pay(1)) if number == 1 else (lambda: pay(2)),
+}
+
+
+async def keys_of_failed_payments(bind):
+    keys = []
+
+    async def pay(_number) -> None:
+        keys.append(current_execution().checkpoint_key)
+        raise TimeoutError
+
+    async def body(run):
+        for number in (1, 1, 2):
+            with suppress(TimeoutError):
+                await run.checkpoint("pay", bind(pay, number))
+            await run.sleep("pause", HOUR)
+
+    await result_of(body)
+    return keys
+
+
+@pytest.mark.parametrize("form", BOUND)
+async def test_only_a_retry_gets_the_key_of_a_call_that_has_raised(form):
+    first, retry, other = await keys_of_failed_payments(BOUND[form])
+    assert first == retry != other
+
+
+async def test_a_nested_def_with_other_variables_keeps_the_key_with_a_warning(caplog):
+    assert len(set(await keys_of_failed_payments(with_def))) == 1
+    assert "the function's closure has other values" in caplog.text
+
+
+@dataclass
+class Order:
+    total: float = 0.0
+
+    async def price(self) -> None:
+        self.total = 4.5
+
+
+async def priced(order: Order) -> Order:
+    await order.price()
+    return order
+
+
+async def add_item(items) -> None:
+    items.append("tea")
+
+
+async def warnings_of(body):
+    async with started(body) as execution:
+        await execution.result()
+        return (await execution.view()).warnings
+
+
+CHANGES = {
+    "argument 1": lambda run, order: run.checkpoint("step", Order.price, order),
+    "argument 'items'": lambda run, _: run.checkpoint("step", partial(add_item, items=[])),
+    "`self`": lambda run, order: run.checkpoint("step", order.price),
+    "variable 'order'": lambda run, order: run.checkpoint("step", lambda: Order.price(order)),
+}
+
+
+@pytest.mark.parametrize("changed", CHANGES)
+async def test_a_change_that_a_replay_would_lack_is_warned_of(changed):
+    (warning,) = await warnings_of(lambda run: CHANGES[changed](run, Order()))
+    assert warning.startswith(f"{changed} of checkpoint 'step' has changed")
+
+
+async def test_a_change_that_is_returned_or_unchecked_or_made_by_a_branch_is_no_mistake():
+    async def body(run):
+        await run.checkpoint("returned", priced, Order())
+        with run.unchecked():
+            await run.checkpoint("unchecked", Order.price, Order())
+        order = Order()
+
+        async def assign() -> None:
+            order.total = await run.checkpoint("total", asyncio.sleep, 1, 4.5)
+
+        await asyncio.gather(assign(), run.checkpoint("slow", lambda: asyncio.sleep(2, id(order))))
+
+    assert not await warnings_of(body)
