@@ -102,6 +102,16 @@ class Parameters:
         """Return the type of a parameter, or of a keyword of `**kwargs`."""
         return self._named.get(name) or self._others or ANY
 
+    def warn_if_method(self) -> None:
+        """Warn of a `self` or `cls` that would silently take the first argument of each call."""
+        first = next(iter(self._named), "")
+        if first in ("self", "cls") and self._named[first].kind is Any:
+            warn_of_mistake(
+                f"task {self._task!r}: no instance or class is passed to a task, so {first!r} gets "
+                "the first argument of each call; remove it, and pass the data that the task "
+                "needs, such as an id. If it is an ordinary parameter, annotate it"
+            )
+
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raises TypeError if they do not fit."""
         try:

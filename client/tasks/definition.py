@@ -154,6 +154,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 "return a list instead of yielding"
             )
         self._parameters = Parameters(function, self.name, sensitive)
+        self._parameters.warn_if_method()
         self.sensitive = self._parameters.sensitive
         self.fit = Fit(self.name, self._parameters.signature, wait_for_worker)
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)

@@ -128,6 +128,27 @@ def test_value_that_the_cluster_would_refuse_warns_at_the_decorator(options, tex
         App("shop").task(**options)(greet)
 
 
+class Mailer:
+    def send(self, to="everyone"): ...
+
+    @classmethod
+    def send_as(cls, to="everyone"): ...
+
+
+@pytest.mark.parametrize("function", [Mailer.send, Mailer.send_as.__func__])
+def test_method_whose_first_argument_would_replace_its_instance_warns(function):
+    with warns_once("no instance or class is passed"):
+        App("shop").task(function)
+
+
+@pytest.mark.filterwarnings("error")
+def test_bound_method_or_checked_first_parameter_does_not_warn():
+    def enrol(cls: str, pupil: str) -> None: ...
+
+    for function in (Mailer().send, Mailer.send_as, enrol):
+        task(function)
+
+
 def test_delay_that_becomes_a_keyword_argument_warns(timeball_immediate):
     @task
     def echo(**values: int) -> dict[str, int]:
