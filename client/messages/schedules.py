@@ -121,7 +121,7 @@ class _RecurringOptions(TypedDict, total=False):
 
 
 class EveryRule(Request, frozen=True, tag_field="type", tag="every"):
-    """Part of a union: every `interval_ms` from `anchor` (default: creation), without drift."""
+    """Part of a union: every `interval_ms` from `anchor`; see `Every`."""
 
     interval_ms: IntervalMs
     anchor: Instant | None = None
@@ -153,7 +153,7 @@ class AtRule(Request, frozen=True, tag_field="type", tag="at"):
 
 
 class Every(Recurring, frozen=True, tag_field="type", tag="every"):
-    """Run every `interval_ms`, counted from `anchor` (default: creation), without drift."""
+    """Run every `interval_ms` from `anchor` (default: `start`, or creation), without drift."""
 
     interval_ms: IntervalMs
     anchor: Instant | None = None

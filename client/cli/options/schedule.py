@@ -40,7 +40,7 @@ _OPTIONS = (
     repeatable("--every", "Run repeatedly at this interval.", DURATION),
     option(
         "--anchor",
-        "Time that --every intervals are counted from. [default: the job's creation]",
+        "Time that --every intervals are counted from. [default: --start, or the job's creation]",
         TIMESTAMP,
     ),
     repeatable(

@@ -84,8 +84,7 @@ def parse_schedule(
 ) -> SchedulePlan:
     """Evaluate a schedule at `now_ms`. A timetable's first time is after `after_ms` (default: now).
 
-    An interval without an anchor keeps the anchor of its counterpart in the job's `former`
-    timetable, so an edit does not postpone it. Otherwise it starts now.
+    `former` is the timetable that this one replaces; see `_default_anchor`.
 
     The caller decides whether to reject a timetable without future times: a create may be a retry
     of one that succeeded earlier, which only the log knows.
@@ -126,8 +125,9 @@ class _TimetableParser:
         spec = list(self._requested_rules())
         exclusions = tuple(self._exclusions())
         schedule = self._schedule
+        start_ms = self._bound("start", schedule.start)
         bounds = (
-            self._bound("start", schedule.start),
+            start_ms,
             self._bound("until", schedule.until),
             schedule.max_runs or 0,
             schedule.jitter_ms,
@@ -138,7 +138,7 @@ class _TimetableParser:
             schedule.overlap,
             schedule.pause_on_failure,
         )
-        timetable = definitions.Timetable(_anchored(spec, now_ms, former), *bounds)
+        timetable = definitions.Timetable(_anchored(spec, start_ms, now_ms, former), *bounds)
         first_ms = self._first(timetable, after_ms)
         meaning = ("timetable", spec, *canonical_settings(timetable)[1:])
         if first_ms is not None:
@@ -241,24 +241,41 @@ class _TimetableParser:
 
 
 def _anchored(
-    spec: Sequence[tuple[Any, ...]], now_ms: int, former: definitions.Timetable | None
+    spec: Sequence[tuple[Any, ...]],
+    start_ms: int,
+    now_ms: int,
+    former: definitions.Timetable | None,
 ) -> tuple[Rule, ...]:
-    """Build the rules. The n-th interval without an anchor takes the former n-th interval's."""
+    """Build the rules. The n-th interval replaces the former n-th interval."""
     former_rules = former.rules if former else ()
     anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, definitions.Every)])
     rules: list[Rule] = []
     for kind, *fields in spec:
         if kind == "every":
             interval_ms, anchor_ms = fields
-            kept_ms = next(anchors, now_ms)
-            rules.append(
-                definitions.Every(interval_ms, kept_ms if anchor_ms is None else anchor_ms)
-            )
+            former_ms = next(anchors, None)
+            if anchor_ms is None:
+                anchor_ms = _default_anchor(interval_ms, start_ms, now_ms, former_ms)
+            rules.append(definitions.Every(interval_ms, anchor_ms))
         elif kind == "cron":
             rules.append(definitions.Cron(*fields))
         else:
             rules.append(definitions.At(*fields))
     return tuple(rules)
+
+
+def _default_anchor(interval_ms: int, start_ms: int, now_ms: int, former_ms: int | None) -> int:
+    """Return the anchor with which an interval counts from the schedule's start, or else from now.
+
+    An edit keeps the former anchor, so that frequent edits do not postpone a long interval, unless
+    the job would then not run at a future start.
+    """
+    if start_ms <= now_ms:
+        return (start_ms or now_ms) if former_ms is None else former_ms
+    if former_ms is not None and (start_ms - former_ms) % interval_ms == 0:
+        return former_ms
+    # Nothing runs before its anchor. A future one would outlast an edit that removes the start.
+    return max(now_ms - (now_ms - start_ms) % interval_ms, start_ms % interval_ms)
 
 
 def _parse_time(value: str | int, field: str) -> int:

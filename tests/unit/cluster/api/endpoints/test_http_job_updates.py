@@ -94,6 +94,28 @@ async def test_job_update_with_an_anchor_replaces_the_old_anchor(api) -> None:
     assert reply.body["next_fires"][0] == "2025-11-30T06:00:00.000Z"
 
 
+@pytest.mark.parametrize(
+    ("start", "first"),
+    [("2030-01-01T03:00:00Z", "2030-01-01T03:00"), ("2020-01-01T03:00:00Z", "2025-12-01T03:00")],
+)
+async def test_interval_without_an_anchor_counts_from_its_start(api, start, first) -> None:
+    job = await api.create({**DAILY, "start": start})
+    assert (await view(api, job))["next_fires"][0] == f"{first}:00.000Z"
+
+
+async def test_only_a_new_future_start_moves_an_interval(api) -> None:
+    async def edit(**fields: str) -> tuple[str, str]:
+        reply = await patch(api, job, {"schedule": {**DAILY, **fields}})
+        return reply.body["status"], reply.body["next_fires"][0][:16]
+
+    job = await api.create(DAILY)
+    assert await edit(start="2030-01-01T03:00:00Z") == ("changed", "2030-01-01T03:00")
+    api.pass_ms(DAY_MS)
+    assert await edit(start="2030-01-01T03:00:00Z") == ("unchanged", "2030-01-01T03:00")
+    assert await edit() == ("changed", "2025-12-02T03:00")
+    assert await edit(start=PAST) == ("changed", "2025-12-02T03:00")
+
+
 async def test_changing_a_cron_job_to_an_interval_starts_the_interval_now(api) -> None:
     job = await api.create({"type": "cron", "expression": "@daily"})
     api.pass_ms(1_000)
