@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 _FORBID = "timeball_forbid_real_clusters"
 _REAL = "timeball_real_cluster"
+_FIXTURES = frozenset(
+    {"timeball_cluster", "timeball_immediate", "timeball_recording", "timeball_sync_cluster"}
+)
 _ONLY_INLINE = ("retry", "raise_errors")
 _ONLY_VIRTUAL = ("patience", "patience_s")
 _LOOP_SCOPES = ("function", "class", "module", "package", "session")
@@ -50,7 +53,7 @@ def _apply_setting(config: pytest.Config) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Let a marked test and its fixtures reach real clusters."""
+    """Decide by its markers whether a test and its fixtures may reach real clusters."""
     with contextlib.ExitStack() as stack:
         for marker in item.iter_markers(_REAL):
             from timeball.client.api.connection import parse_urls
@@ -58,7 +61,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
             urls = marker.args[0] if marker.args else marker.kwargs.get("urls")
             stack.enter_context(allowing(None if urls is None else parse_urls(urls)))
+        if _forgot_its_fixture(item):
+            from timeball.client.transport.guards import forbidding
+
+            stack.enter_context(forbidding())
         yield
+
+
+def _forgot_its_fixture(item: pytest.Item) -> bool:
+    """Whether a test has a marker of its own for a test cluster, but asks for none."""
+    is_marked = any(marker.name == "timeball" for marker in item.own_markers)
+    return is_marked and _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -191,6 +191,10 @@ def double(number: int) -> int:
 def test_forgets():
     double.enqueue(1)
 
+@pytest.mark.timeball(check_replays=True)
+def test_has_only_the_marker():
+    double.enqueue(1)
+
 @pytest.mark.timeball(app, raise_errors=False)
 def test_immediate(timeball_immediate):
     assert double.enqueue(1).result() == 2
@@ -206,9 +210,15 @@ def test_means_it():
 
 
 @pytest.mark.slow
-def test_the_pytest_setting_fails_a_test_that_forgot_its_fixture(real, tmp_path):
+@pytest.mark.parametrize(
+    ("forbid", "outcome", "requests"),
+    [("true", "2 failed, 3 passed", 1), ("false", "1 failed, 4 passed", 2)],
+)
+def test_the_pytest_setting_or_the_marker_fails_a_test_that_forgot_its_fixture(
+    real, tmp_path, forbid, outcome, requests
+):
     (tmp_path / "test_user.py").write_text(FORGETS_THE_FIXTURE)
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeball_forbid_real_clusters = true")
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\ntimeball_forbid_real_clusters = {forbid}")
     output = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--strict-markers", "--tb=line", "-ptimeball"],
         cwd=tmp_path,
@@ -217,6 +227,6 @@ def test_the_pytest_setting_fails_a_test_that_forgot_its_fixture(real, tmp_path)
         text=True,
         check=False,
     ).stdout
-    assert "1 failed, 3 passed" in output, output
+    assert outcome in output, output
     assert f"a test tried to reach the real cluster at {real.url}" in output
-    assert real.requests == 1
+    assert real.requests == requests
