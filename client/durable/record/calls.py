@@ -39,6 +39,7 @@ from timeball.client.durable.record.checkpoint_values import (
 )
 from timeball.client.durable.record.handles import has_handles, with_handles, without_handles
 from timeball.client.durable.record.returned_classes import decode_returned, encode_returned
+from timeball.client.durable.record.uncommitted import SessionWatch
 from timeball.client.handlers.context import current_execution
 from timeball.client.handlers.durable_methods import StreamNames
 from timeball.client.handlers.executors import is_async
@@ -175,15 +176,16 @@ class ValueCall(DurableCall):
         call = functools.partial(self._function, *self._args, **self._kwargs)
         # Other branches may well assign the fields of `self` meanwhile.
         warn_of_changes = self._watch_data(blocking or is_alone(current_branch(blocking)))
-        if blocking:
-            value = call()
-        elif is_async(self._function):
-            value = await call()
-        else:
-            self.in_thread = Future()
-            value = await run_in_thread(call, self.in_thread)
-        if inspect.isawaitable(value):
-            value = wait_blocking(value) if blocking else await value
+        with SessionWatch(self.given_name):
+            if blocking:
+                value = call()
+            elif is_async(self._function):
+                value = await call()
+            else:
+                self.in_thread = Future()
+                value = await run_in_thread(call, self.in_thread)
+            if inspect.isawaitable(value):
+                value = wait_blocking(value) if blocking else await value
         warn_of_changes(value)
         return self._encode(value)
 

@@ -165,4 +165,12 @@ RULES = (
         "view",
         ["test_keys_and_tags_that_repeat_the_value_are_masked_but_keep_working"],
     ),
+    Mutant(
+        "uncommitted-checkpoint-is-silent",
+        "A checkpoint that leaves writes in the open session of a hook causes a warning.",
+        "client/durable/record/uncommitted.py::SessionWatch.__exit__",
+        "has_sent or _has_unsent_writes(session)",
+        "False",
+        ["test_uncommitted_write_of_a_checkpoint_is_warned_of"],
+    ),
 )
