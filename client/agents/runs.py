@@ -210,8 +210,7 @@ class AgentRun(ScopeRecord):
         for name in filter(_MODEL_CALL.fullmatch, self._unreached()):
             refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
         answers = _count_answers(self._inside(self._durable.stored))
-        is_first_end = answers > 0 and not (self._has_ended or self.is_unrecorded)
-        self._durable.agent_runs.finish(self.name, is_first_end)
+        self._durable.agent_runs.finish(self.name)
         if answers:
             self._durable.add_fact(self._end, answers)
 

@@ -220,6 +220,7 @@ class DurableRun:
             await stop_if_unreached(
                 self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
             )
+            self._call_runner.receives.check_change()
 
     @property
     def stored(self) -> Mapping[str, Checkpoint]:
@@ -310,6 +311,7 @@ class DurableRun:
             self._forgotten(name)
         self._end_cleanup()
         self._decision.raise_if_made()
+        self._call_runner.receives.check_result()
         self._call_runner.refuse_other_path()
 
     def error_to_report(self, error: BaseException) -> BaseException:

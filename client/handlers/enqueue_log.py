@@ -86,6 +86,9 @@ class Enqueues:
         self.count = self.in_flight = self._bytes = 0
         self.is_incomplete = False
         """Whether it has reached a limit."""
+        self.is_used = False
+        """Whether the run has asked for a change."""
+        self._has_gap = False
         self.has_transactional = False
         """Whether the run has written to an outbox, where a rollback may undo it."""
         self.has_unlogged_thread = False
@@ -95,6 +98,11 @@ class Enqueues:
     def has_unmatched(self) -> bool:
         """Whether an earlier run has made a change that this one has not asked for."""
         return bool(self._unmatched)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a replay would skip each change that this run has tried to make."""
+        return not (self._has_gap or self.is_incomplete)
 
     async def start(
         self,
@@ -127,6 +135,7 @@ class Enqueues:
             return await send(args, kwargs)
 
         self.in_flight += 1
+        self.is_used = True
         try:
             if method == "create_many" and len(args) + len(kwargs) == 1:
                 return await self._start_many(list(args[0] if args else kwargs["jobs"]), send_new)
@@ -136,6 +145,9 @@ class Enqueues:
                     self._warn_if_repeated()
                 self._add(method, request, result := await send_new(args, kwargs))
             return result
+        except BaseException:
+            self._has_gap = True
+            raise
         finally:
             self.in_flight -= 1
 
@@ -174,6 +186,7 @@ class Enqueues:
         places = [place for place, result in enumerate(known) if result is None]
         results = await send([[jobs[place] for place in places]], {}) if places else []
         if len(results) != len(places):  # middleware has changed the batch
+            self._has_gap = True
             return [*filter(None, known), *results]
         for place, result in zip(places, results, strict=True):
             known[place] = result
@@ -232,6 +245,7 @@ class Enqueues:
         is_refused = getattr(result, "status", "") == "refused"
         kind = _result_type(method)
         if not request or is_refused or type(result) is not (get_origin(kind) or kind):
+            self._has_gap = True
             return
         self.count += 1
         is_large = len(request) > SMALL_VALUE_BYTES

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import Thread
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, ref
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.handlers.durable_methods import INSIDE, SCOPE
 from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.exits import TICKS
 from timeball.client.runtime.running import IN_POOL, ON_CHANGE, calling_execution
@@ -26,6 +26,8 @@ HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
 """The threads in which plain handlers are running."""
 _STARTED: WeakKeyDictionary[Thread, tuple[str, int]] = WeakKeyDictionary()
 """The execution id and the token of the handler that has started each thread."""
+_SUBMITTED: WeakValueDictionary[tuple[str, int], WeakSet[_PoolFuture]] = WeakValueDictionary()
+"""By execution id and token, the futures of a handler's work. They keep their set alive."""
 _lock = threading.Lock()
 
 
@@ -34,14 +36,14 @@ class PoolWork:
 
     Attributes:
         submitter: An asyncio task, other work, or a thread.
+        scope: The innermost `run.scope` in which it was submitted.
         tick: The value of `TICKS` when it was submitted.
         read_tick: The value of `TICKS` when its error was first taken from its future.
     """
 
     def __init__(self, context: ExecutionContext) -> None:
         self.context = context
-        task = current_loop() and asyncio.current_task()
-        self.submitter: object = task or IN_POOL.work or threading.current_thread()
+        self.submitter, self.scope = running_branch(), SCOPE.get()
         self.tick = next(TICKS)
         self.read_tick: int | None = None
         self.has_returned = False
@@ -117,6 +119,10 @@ def observe_threads() -> None:
             IN_POOL.is_submitting = False
         if type(future) is Future:  # a pool cannot be told which class to use
             vars(future)["work"], future.__class__ = work, _PoolFuture
+            with _lock:
+                lease = context.execution_id, context.token
+                vars(future)["siblings"] = siblings = _SUBMITTED.setdefault(lease, WeakSet())
+                siblings.add(future)
         return future
 
     @functools.wraps(start)
@@ -147,6 +153,27 @@ def _note_change(log_of: ref[Enqueues]) -> None:
 def _is_of_interpreters(pool: ThreadPoolExecutor) -> bool:
     """That subclass pickles each function, and `PoolWork` cannot be pickled."""
     return any(each.__name__ == "InterpreterPoolExecutor" for each in type(pool).__mro__)
+
+
+def running_branch() -> object:
+    """Return the caller's asyncio task, or else its `PoolWork`, or else its thread."""
+    task = current_loop() and asyncio.current_task()
+    return task or IN_POOL.work or threading.current_thread()
+
+
+def unfinished_work(context: ExecutionContext) -> list[PoolWork]:
+    """Return what a handler has submitted to pools, unless it has ended or was cancelled."""
+    with _lock:
+        if not (futures := _SUBMITTED.get((context.execution_id, context.token))):
+            return []
+        futures -= {each for each in futures if each.done()}
+        return [each.work for each in futures]
+
+
+def has_busy_threads(context: ExecutionContext) -> bool:
+    """Whether a handler has unfinished work in a pool, or a live thread outside one."""
+    own = (thread for thread in threads_of(context) if thread in ON_CHANGE)
+    return bool(unfinished_work(context)) or any(thread.is_alive() for thread in own)
 
 
 def threads_of(context: ExecutionContext) -> list[Thread]:

@@ -1,9 +1,10 @@
-"""Finds the line of a handler's own code that has led to a call. Only error messages use it."""
+"""Finds the line of a handler's own code that has led to a call."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Iterator
 from itertools import takewhile
 from traceback import walk_stack
@@ -13,6 +14,7 @@ from typing import Any
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import ORIGINS
 from timeball.client.handlers.threads import HANDLER_THREADS
+from timeball.client.runtime.running import IN_POOL
 from timeball.client.transport.scopes import current_loop
 
 _NEVER_THE_USERS = sys.stdlib_module_names | {"timeball"}
@@ -23,9 +25,13 @@ def user_line(context: ExecutionContext, handler_task: asyncio.Task[Any] | None)
 
     An application that is installed looks like a library, so its outermost frame is used.
     """
-    frames = [x for x in _frames(context, handler_task) if _package_of(x) not in _NEVER_THE_USERS]
-    own = [x for x in frames if "-packages" not in x.f_code.co_filename] or frames[-1:]
-    return f"{own[0].f_code.co_filename}:{own[0].f_lineno}" if own else ""
+    line = ""
+    for frame in _frames(context, handler_task):
+        if _package_of(frame) not in _NEVER_THE_USERS:
+            line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            if "-packages" not in frame.f_code.co_filename:
+                break
+    return line
 
 
 def _frames(
@@ -38,7 +44,7 @@ def _frames(
     while task is not None:
         yield from reversed(list(_awaiting(task.get_coro())))
         task = origin.parent() if (origin := ORIGINS.get(task)) else None
-    thread = HANDLER_THREADS.get(context)
+    thread = HANDLER_THREADS.get(context) or (IN_POOL.work and threading.current_thread())
     if thread and (innermost := sys._current_frames().get(thread.ident or 0)):
         yield from (frame for frame, _ in walk_stack(innermost))
         del innermost  # it may be this frame, and that cycle would keep the values of the handler

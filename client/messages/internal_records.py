@@ -38,7 +38,6 @@ REJECTED = "$rejected-"  # the rejection of a request of the wrong type
 AGENT_ENDED = "$answered-"  # a run of an agent or of a graph's node has ended, with this many calls
 GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has begun
 AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
-OVERTOOK = "$overtook-"  # a run of an agent first ended before these older receives were reached
 ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
 KEPT = "$kept-"  # a reply from before the last restart
 

@@ -12,8 +12,10 @@ run has shown to be possible:
     sleep       after the last step, so that all of the program is replayed
     deploy      once a checkpoint is stored, its type or kind changes, or its item in a loop; the
                 new code catches the error and falls back, and is rolled back after one attempt
+    shift       while one of several receives of one name waits, a deploy removes, swaps or adds one
 
 A changed call gets no value. Its attempt fails with its line, and begins no effect after it.
+A message that goes to another receive leads to no effect and no result.
 A race may have any winner, but the same one in every replay.
 No message may be lost or repeated, and no time limit may end late.
 A third of the worlds call `patched` before each step, and another third from their second run on.
@@ -54,6 +56,7 @@ from support.tasks.replay_programs import (
     PlainRun,
     World,
     child,
+    message_of,
     random_program,
 )
 from timeball.client import NonRetryable, Retry, Worker, current_execution, task
@@ -67,10 +70,12 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 WORLDS_AT_ONCE = 400
 LEASE_S = 10
 PAUSE_S = 2
+SHIFT_S = 30
+"""How long the receive waits during which a deploy shifts them."""
 GIVE_UP_S = 5
 """How long a replay waits for a recorded call while a branch may be working."""
 ASKED = ("request", "first request")
-RECEIVING = (*ASKED, "receive", "first message")
+RECEIVING = (*ASKED, "receive", "first message", "approval")
 CHANGING = ("changing loop", "named loop")
 USER_LINE = r".*test_replay\.py:\d+: "
 WORLDS: list[InterruptedWorld] = []
@@ -126,6 +131,12 @@ class InterruptedWorld(World):
         self._changed_in: int | None = None
         """The token of the lease that has made the changed call."""
         self.broken_rules: list[str] = []
+        self._shifted_after = math.inf
+        """The last run of the old code, if this world's fault is a shift."""
+        self._old_steps: set[str] = set()
+        self._groups: list[Node] = []
+        self._misled: set[str] = set()
+        """The new steps after a receive that got another's message, or else that receive."""
         self.number = len(WORLDS)
         WORLDS.append(self)
 
@@ -163,6 +174,9 @@ class InterruptedWorld(World):
 
     def point(self, place: str) -> None:
         if place in self.messages and self.strikes("late", place):
+            self.is_message_due.set()
+        if "." in place and place in self.messages and self.strikes("shift", place):
+            self._shifted_after, self._old_steps = self._runs, set(self._begun)
             self.is_message_due.set()
         if self.strikes("pause", place):
             self._pausing = asyncio.Task(self._pause(current_execution()), context=Context())
@@ -211,6 +225,42 @@ class InterruptedWorld(World):
         if rng.random() < 0.5:
             raise NonRetryable("it gives up")
         return effect
+
+    def groups(self, approvals: Node) -> tuple[Node, ...]:
+        """Without drafts, only the removal of a group that has its answer leaves a trace."""
+        groups, rng = list(approvals.parts), random.Random(f"{self.seed} {self.fault}")
+        if self._runs <= self._shifted_after:
+            return approvals.parts
+        waiting, has_drafts = int(self.fault.place[-1]), groups[0].parts[0].kind == "checkpoint"
+        change = rng.choice(["remove", "swap", "add"]) if has_drafts else "remove"
+        at = rng.randint(0, waiting if has_drafts else max(waiting - 1, 0))
+        if change == "add":
+            parts = [x._replace(name=f"{x.name}+") for x in groups[at].parts]
+            groups.insert(at, Node("sequence", "added", tuple(parts)))
+        elif change == "swap":
+            groups[at], groups[at - 1] = groups[at - 1], groups[at]
+        elif has_drafts or waiting:
+            del groups[at]
+        self._groups = groups
+        return tuple(groups)
+
+    async def approval(self, run, name: str) -> str:
+        if (value := await run.receive(message_of(name))) != f"sent {name}":
+            (group,) = (x for x in self._groups if name in (part.name for part in x.parts))
+            last = group.parts[-1].name
+            self._misled.add(name if last in self._old_steps else last)
+        return value
+
+    def problems_of_shift(self, execution, unread: list) -> list[str]:
+        effects = self.effects + Counter(each.value for each in unread if each.name == "echo")
+        problems = [f"{x} used another approval" for x in self._misled if effects[x]]
+        if execution.state == "succeeded":
+            return problems + ["its result used another approval"] * bool(self._misled)
+        last = execution.attempts[-1]
+        is_refusal = last.error_type == "CheckpointMismatch" and re.match(
+            r".*py:\d+: ", last.message
+        )
+        return problems + [f"it ended with {last.error_type}: {last.message}"] * (not is_refusal)
 
     def problems_of_deploy(self, execution) -> list[str]:
         failures = [x for x in execution.attempts if x.token == self._changed_in]
@@ -394,13 +444,16 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
     """Run an execution in each world. Return the first problem of each seed."""
     client, late = cluster.client(), []
 
-    async def send(job, name: str, world: InterruptedWorld, is_late: bool) -> None:
-        if is_late:
-            await world.is_message_due.wait()
-            await asyncio.sleep(1)
+    async def send_late(job, names: list[str], world: InterruptedWorld) -> None:
+        await world.is_message_due.wait()
+        await asyncio.sleep(SHIFT_S if world.fault.kind == "shift" else 1)
+        for name in names:
+            await send(job, name, world)
+
+    async def send(job, name: str, world: InterruptedWorld) -> None:
         if name in world.requests and world.seed % 2:
             await job.send_message(f"sent {name}", 0, message_id=f"wrong {name}")
-        await job.send_message(f"sent {name}", f"sent {name}", message_id=name)
+        await job.send_message(message_of(name), f"sent {name}", message_id=name)
         world.sent.add(f"sent {name}")
 
     for world in worlds:
@@ -409,11 +462,14 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
             world.echo_id = (await echo.submit(client, world.number)).id
     jobs = await asyncio.gather(*(interpret.submit(client, world.number) for world in worlds))
     for world, job in zip(worlds, jobs, strict=True):
+        kind, place, _ = world.fault or Fault("")
+        same = [x for x in world.messages if message_of(x) == message_of(place) and x >= place]
+        held = same if kind in ("late", "shift") else []
         for name in world.messages:
-            if world.fault == Fault("late", name):
-                late.append(asyncio.create_task(send(job, name, world, is_late=True)))
-            else:
-                await send(job, name, world, is_late=False)
+            if name not in held:
+                await send(job, name, world)
+        if held:
+            late.append(asyncio.create_task(send_late(job, held, world)))
     async with Worker(
         client, tasks=[interpret, mail, echo, child], concurrency=1_000, lease_ms=1_000 * LEASE_S
     ):
@@ -425,10 +481,13 @@ async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dic
         execution = await client.execution(job.execution_id)
         items = [x async for x in job.stream(STREAM, follow=False)] if execution.streams else []
         unread = [each async for each in client.unread_messages(job.execution_id)]
-        problems = world.problems_of_deploy(execution) + problems_of(
-            world, execution, items, unread
-        )
-        if problems := problems or await problems_of_replies(world, execution):
+        if world.fault and world.fault.kind == "shift":
+            problems = world.problems_of_shift(execution, unread)
+        else:
+            problems = world.problems_of_deploy(execution)
+            problems += problems_of(world, execution, items, unread)
+            problems = problems or await problems_of_replies(world, execution)
+        if problems:
             text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
             found.setdefault(world.seed, text)
     return found

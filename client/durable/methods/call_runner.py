@@ -100,9 +100,14 @@ class CallRunner:
         self._reactions = Reactions(self._table.stored)
         self._changes = CodeChanges(self._context, self._table)
         self.agent_runs = AgentRuns(self._context, self._table)
-        self._receives = ReceiveOrder(
-            self._table, self._decision, self._interruptions.made, self._is_in_stored_order
+        self.receives = ReceiveOrder(
+            self._context,
+            self._table,
+            self._decision,
+            self._interruptions.made,
+            self.agent_runs.is_only,
         )
+        self._table.streams.is_held = self.receives.is_in_doubt
         self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
@@ -125,13 +130,10 @@ class CallRunner:
             self.time_limits.made,
         )
 
-    def _is_in_stored_order(self, blocking: bool) -> bool:
-        """Whether unchanged code would be making its calls in the order of the table."""
-        return not self.cleanup.is_due and self.agent_runs.is_only(current_branch(blocking))
-
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
         self._names, self.raised = UsedNames(), Raised(self._context)
+        self.receives.free_values()
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
         """Number a call's name, and compare the call with those of earlier runs."""
@@ -150,6 +152,7 @@ class CallRunner:
                 self._decision.fail(error)
         if self.on_call is not None:
             self.on_call(call)
+        self.receives.note_call(call)
         if not surplus:  # later items keep the source that they had in the earlier run
             self._table.streams.note_call(call)
         self.raised.note_call(branch)
@@ -177,13 +180,13 @@ class CallRunner:
 
     async def perform(self, call: DurableCall, blocking: bool) -> Any:
         """Return the outcome of an admitted call, or raise its error."""
-        self._receives.check_stored(call, blocking)
+        self.receives.check_stored(call)
         finish = self._finish([call], blocking)
         if isinstance(call, TransactionCall) and self._may_run(call):
             finish = self.transactions.guard(call, finish, blocking)
         await finish
         self.agent_runs.note_outcome(call.name)
-        self._receives.note_outcome(call, blocking)
+        self.receives.note_outcome(call)
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
             await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)
@@ -279,7 +282,7 @@ class CallRunner:
                 await self._waits.until_cancelled(calls[0].name, task, self.cleanup)
             if is_new := not any(table.is_settled(call.name) for call in calls):
                 if calls[0].name not in table.stored:
-                    self._receives.check_new(calls[0], blocking)
+                    self.receives.check_new(calls[0])
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):

@@ -1,89 +1,239 @@
 """Keeps a stored message with the receive that took it, when a deploy shifts their numbers.
 
-A receive has no arguments to compare, so only its place among the stored calls identifies it.
-A replay is refused in two cases:
+Only its place identifies a receive (see `places`). A replay is refused in two cases:
 
 - It reaches a stored receive without a call that preceded it, and after one that did not.
-  Either difference alone is a step that was removed or added.
-- It makes a new call between two stored receives of one name. That looks the same as the code
-  after the second receive, once the first is removed.
+  Either difference alone only causes a warning, because a loop over live data has the same effect.
+- A branch has a new effect between two of its stored receives of one name. That looks the same as
+  the code after the second receive, once the first is removed. An effect is a call, a change or the
+  task's result. New stream items are held back instead, since their number may vary.
 
-Only calls that the handler makes with no other branch running count, since a branch may lag.
+Another branch may lag, so each is compared only with its own calls. While a handler has no other,
+the order of the table is its own. That also covers the receives which have recorded no place.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Collection
+from contextvars import ContextVar
+from functools import cached_property
+from typing import NamedTuple, NoReturn
 
 from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.methods.requests import takes_message
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.names import unnumbered
+from timeball.client.durable.record.places import NAME_THE_SUBJECT, Place, mark_of, place_of
 from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
-from timeball.client.messages.internal_records import is_internal
+from timeball.client.handlers.threads import PoolWork, running_branch
+from timeball.client.messages.internal_records import ENQUEUED, is_internal
+from timeball.client.runtime.running import IN_POOL
+
+_PREVIOUS: ContextVar[tuple[object, str]] = ContextVar("timeball_seen", default=(None, ""))
+"""The `_owner`, and the latest call whose outcome this branch has seen."""
+
+
+class _Receive(NamedTuple):
+    name: str
+    branch: object
+    line: str
+    place: Place
 
 
 class ReceiveOrder:
-    """Compares one call of a handler with the order of the table that it began with."""
+    """Compares one call of a handler with the table that it began with."""
 
     def __init__(
         self,
+        context: ExecutionContext,
         table: CheckpointTable,
         decision: Decision,
         made: Collection[str],
-        is_comparable: Callable[[bool], bool],
+        is_alone: Callable[[], bool],
     ) -> None:
-        self._decision, self._made, self._is_comparable = decision, made, is_comparable
-        self._places = {name: place for place, name in enumerate(table.stored)}
-        receives = (x.name for x in table.stored.values() if x.kind == "receive")
-        self._last = {x.rpartition("#")[0] or x: x for x in receives if not is_internal(x)}
+        self._context, self._decision, self._made = context, decision, made
+        self._stored, self._is_alone, self._token = table.stored, is_alone, object()
+        self._index = {name: index for index, name in enumerate(table.stored)}
+        receives = (x for x in table.stored.values() if x.kind == "receive")
+        self._last = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         """By scoped name, the last stored receive."""
-        self._steps = [name for name in reversed(self._places) if not is_internal(name)]
+        self._steps = [name for name in reversed(self._index) if not is_internal(name)]
         """The stored calls, latest first. Those that are made leave from the end."""
         self._furthest: tuple[float, str] = (-1, "")
-        """The place and the name of the finished call that is latest in the table."""
-        self._taken: dict[str, str] = {}
-        """By the last stored receive of a name, the latest of that name that has returned."""
+        """The index and the name of the latest call that has finished with no other branch."""
+        self._latest: dict[str, _Receive] = {}
+        """By scoped name, the latest receive that the handler has made."""
+        self._first_names: dict[object, str] = {}
+        """By branch, the scoped name of its first receive."""
+        self._taken: dict[str, _Receive] = {}
+        """By scoped name, a receive that has returned although a later one is stored."""
 
-    def check_stored(self, call: DurableCall, blocking: bool) -> None:
+    def free_values(self) -> None:
+        """See `DurableRun.free_values`."""
+        self._latest, self._first_names, self._taken = {}, {}, {}
+
+    # --- recording ---------------------------------------------------------------------------
+
+    def note_call(self, call: DurableCall) -> None:
+        """Give a receive its place."""
+        if not takes_message(call):
+            return
+        name, branch, changes = call.scoped_name, running_branch(), self._context.started_work
+        earlier, line = self._latest.get(name), self._decision.user_line()
+        place = Place(
+            mark_of(self._previous()),
+            self._is_alone(),
+            earlier is None or (earlier.branch is branch and earlier.place.is_in_one_branch),
+            self._first_names.setdefault(branch, name) != name,
+            changes is None or changes.is_whole,
+            changes is not None and changes.is_used,
+        )
+        call.call_hash, self._latest[name] = (
+            place.packed(),
+            _Receive(call.name, branch, line, place),
+        )
+        answer = self._stored.get(earlier.name) if earlier and earlier.line != line else None
+        if answer and answer.message_id and call.name not in self._stored and self._is_checked():
+            self._context.warn(
+                f"the task receives {name!r} on several lines. Only their order tells those calls "
+                "apart, so if a deploy adds one, it may get the message of another. "
+                f"{NAME_THE_SUBJECT}"
+            )
+
+    def note_outcome(self, call: DurableCall) -> None:
+        """Record that the current branch sees the outcome of a call."""
+        if UNCHECKED.get():
+            return
+        if not is_internal(call.name):
+            _PREVIOUS.set((self._owner(), call.name))
+        if not self._last:
+            return
+        last = self._last.get(name := call.scoped_name)
+        if last is not None and last.name not in self._made and takes_message(call):
+            self._taken[name] = self._latest[name]
+        if not self._is_alone():  # another branch may be the one that makes the later receives
+            self._taken = {name: x for name, x in self._taken.copy().items() if self._is_own(name)}
+        elif not is_internal(call.name):
+            self._furthest = max(self._furthest, (self._index.get(call.name, math.inf), call.name))
+
+    def _owner(self) -> object:
+        """A thread keeps its context variables from one handler, or work of a pool, to the next."""
+        return self._token, IN_POOL.work and IN_POOL.work.tick
+
+    def _previous(self) -> str:
+        owner, name = _PREVIOUS.get()
+        return name if owner == self._owner() else ""
+
+    def _is_checked(self) -> bool:
+        return not (UNCHECKED.get() or self._context.cleaning_up)
+
+    # --- at a stored receive -----------------------------------------------------------------
+
+    def check_stored(self, call: DurableCall) -> None:
         """Fail if a stored receive now follows other calls."""
-        (furthest, instead), place = self._furthest, self._places.get(call.name, math.inf)
-        if furthest > place and takes_message(call) and self._counts(blocking):
+        index, stored = self._index.get(call.name), self._stored.get(call.name)
+        if index is None or stored is None or stored.kind != "receive" or is_internal(call.name):
+            return
+        if not (takes_message(call) and self._is_checked()):
+            return
+        if self._furthest[0] > index and self._is_alone():
             while self._steps and self._steps[-1] in self._made:
                 self._steps.pop()
-            if self._steps and self._places[skipped := self._steps[-1]] < place:
-                self._fail(call.name, f"followed {skipped!r}, but now follows {instead!r}")
+            if self._steps and self._index[skipped := self._steps[-1]] < index:
+                self._fail(
+                    call.name, f"followed {skipped!r}, but now follows {self._furthest[1]!r}"
+                )
+        was, now = place_of(stored), place_of(call)
+        if was.previous in (0, mark_of(previous := self._previous())):
+            return
+        skipped = self._by_mark.get(was.previous, "")
+        changes = [f"followed {skipped!r}"] if skipped and skipped not in self._made else []
+        if previous and self._index.get(previous, math.inf) > index:
+            changes.append(f"now follows {previous!r}")
+        is_repeated = self._last[call.scoped_name].name != call.scoped_name
+        may_have_moved = not is_repeated and (was.follows_other_name or now.follows_other_name)
+        if len(changes) == 2 and not may_have_moved:
+            self._fail(call.name, ", but ".join(changes))
+        if changes:
+            self._context.warn(
+                f"the stored receive {call.name!r} {changes[0]}, unlike in another run, and keeps "
+                f"its message. If a deploy has added this receive, that message answers another "
+                f"question. {NAME_THE_SUBJECT}"
+            )
 
-    def check_new(self, call: DurableCall, blocking: bool) -> None:
+    @cached_property
+    def _by_mark(self) -> dict[int, str]:
+        return {mark_of(name): name for name in self._index}
+
+    # --- at a new effect ---------------------------------------------------------------------
+
+    def check_new(self, call: DurableCall) -> None:
         """Fail if a call that is not stored may act on the message of an earlier receive."""
-        self._taken = {last: x for last, x in self._taken.items() if last not in self._made}
-        if self._taken and not is_internal(call.name) and self._counts(blocking):
-            last, taken = self._taken.popitem()
-            self._fail(taken, f"now leads to the new call {call.name!r} before the stored {last!r}")
+        if self._taken and not is_internal(call.name):
+            self._refuse(self._left_behind(), f"the new call {call.name!r}")
 
-    def note_outcome(self, call: DurableCall, blocking: bool) -> None:
-        """Record that the task sees the outcome of a call."""
-        if self._last and self._counts(blocking):
-            if not is_internal(call.name):
-                place = self._places.get(call.name, math.inf)
-                self._furthest = max(self._furthest, (place, call.name))
-            if takes_message(call) and (last := self._last.get(call.scoped_name)):
-                self._taken[last] = call.name
+    def check_change(self) -> None:
+        """Like `check_new`, for a change that is not in the enqueue log."""
+        names = filter(self._has_log_of, self._left_behind())
+        self._refuse(list(names), "a new enqueue, message or other change")
 
-    def _counts(self, blocking: bool) -> bool:
-        if not self._is_comparable(blocking):
-            self._taken.clear()  # another branch may be the one that makes the later receives
-            return False
-        return not UNCHECKED.get()
+    def check_result(self) -> None:
+        """Like `check_new`, for the end of the handler."""
+        self._refuse(self._left_behind(), "the task's result")
 
-    def _fail(self, receive: str, change: str) -> None:
+    def is_in_doubt(self) -> bool:
+        """Whether the current branch has yet to show that it has the right messages."""
+        return bool(self._left_behind())
+
+    def _left_behind(self) -> list[str]:
+        """Return the names whose later receives had to come before a new effect of this branch."""
+        if not (self._taken and self._is_checked()):
+            return []
+        taken = self._taken.copy().items()
+        self._taken = {name: x for name, x in taken if self._last[name].name not in self._made}
+        branch, is_alone = running_branch(), self._is_alone()
+        if isinstance(branch, asyncio.Task) and branch.cancelling():  # before it has caught up
+            return []
+        return [
+            name
+            for name, each in self._taken.copy().items()
+            if (each.branch is branch and (is_alone or self._is_own(name)))
+            or (self._is_own(name) and _has_ended(each.branch))
+        ]
+
+    def _is_own(self, name: str) -> bool:
+        return place_of(self._last[name]).is_in_one_branch
+
+    def _has_log_of(self, name: str) -> bool:
+        """Whether all changes before the last receive of a name are known. `Snooze` drops them."""
+        place, index = place_of(last := self._last[name]), self._index[last.name]
+        logs = (x for x, at in self._index.items() if at < index and x.startswith(ENQUEUED))
+        return place.is_logged and (not place.has_changes or any(logs))
+
+    def _refuse(self, names: list[str], effect: str) -> None:
+        for name in names:
+            taken, last = self._latest[name], self._last[name].name
+            where = "" if self._decision.user_line() else taken.line
+            self._fail(taken.name, f"now leads to {effect} before the stored {last!r}", where)
+
+    def _fail(self, receive: str, change: str, line: str = "") -> NoReturn:
         self._decision.fail(
             CheckpointMismatch(
-                f"the stored receive {receive!r} {change}, so its message may answer another "
-                "question. Keep the old calls for runs in flight with run.patched or a pinned "
-                "task, and get a loop's items from a checkpoint. If the message still applies, "
-                "make the changed call inside `with run.unchecked():`"
+                f"{line}{line and ': '}the stored receive {receive!r} {change}, so its message "
+                "may answer another question. Keep the old calls for runs in flight with "
+                "run.patched or a pinned task, and get a loop's items and any random argument from "
+                "a checkpoint. If the message still applies, make the changed call inside "
+                "`with run.unchecked():`"
             )
         )
+
+
+def _has_ended(branch: object) -> bool:
+    if isinstance(branch, asyncio.Task):
+        return branch.done() and not (branch.cancelled() or branch.cancelling())
+    return isinstance(branch, PoolWork) and branch.has_returned

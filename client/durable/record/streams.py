@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -98,6 +98,10 @@ class StreamWriter:
                     self._own[source][stream] = Repeats(items, digest)
                 else:
                     self._with_items.add(source)
+        self.is_held: Callable[[], bool] = lambda: False
+        """Whether the caller's new items must wait, because its replay may yet be refused."""
+        self._held: dict[object, list[tuple[str, str, list[bytes]]]] = {}
+        """Those writes, by branch."""
         self._handler_call = object()
         self._reached: set[str] = set()
         """The sources under which this call of the handler has written outside checkpoints."""
@@ -130,6 +134,7 @@ class StreamWriter:
 
     def note_call(self, call: DurableCall) -> None:
         """Record that the current branch makes a durable call."""
+        self._release()
         _AFTER.set((self._handler_call, call.name))
         self.note_outcome(call)
         if call.name in self._decision.stored:  # an older worker's items are under the first name
@@ -180,7 +185,15 @@ class StreamWriter:
         self._reached.add(source)
         is_live = self._begun > self._begun_before.get(source, 0)
         branch = current_branch(current_loop() is None)
-        self._add_own(source, stream, self._own[source][stream].new_items(packed, branch, is_live))
+        if items := self._own[source][stream].new_items(packed, branch, is_live):
+            self._held.setdefault(branch, []).append((source, stream, items))
+            self._release()
+
+    def _release(self) -> None:
+        if self._held and not self.is_held():
+            with self._lock:
+                for write in self._held.pop(current_branch(current_loop() is None), ()):
+                    self._add_own(*write)
 
     def _add_own(self, source: str, stream: str, items: list[bytes]) -> None:
         for packed in items:
@@ -291,6 +304,7 @@ class StreamWriter:
         with self._lock:
             self._handler_call = object()
             self._reached.clear()
+            self._held.clear()
             for source in self._unkept:
                 self._discard(source)
             self.keep()

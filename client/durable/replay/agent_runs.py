@@ -1,22 +1,22 @@
 """Keeps a stored receive behind the same runs of agents, whose result its message may approve.
 
     $after-…      [receive, the runs that had ended in its branch, all that had ended, is main]
-    $overtook-…   the stored receives that the task had not reached when a newer run first ended
 
 The third item is None if other branches were running. The last says whether the receive was made in
 the handler's own task or thread. Each run is listed until one such receive has its outcome.
 A branch may lag in a replay, so its runs are missed only once it has ended.
 
-A run is *newer* than a receive if it began after that was stored. Nothing shows who uses the result
-of a newer run, so a receive that it has overtaken is refused, although a branch may only have been
-late. A receive that was stored with no other branch running is also refused beside a newer run.
+A run is *newer* than a receive if it began after that was stored. It is refused before that
+receive in the same branch. If the receive was stored with no other branch running (see `places`),
+it is also refused beside it. Otherwise an added run looks like a branch that was late, and causes a
+warning.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from typing import Any
@@ -25,13 +25,21 @@ from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch, family_of, is_alone, lineage
 from timeball.client.durable.observed.introspection import is_waiting_for
 from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.places import NAME_THE_SUBJECT, place_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.exits import ORIGINS, TICKS, is_observed
-from timeball.client.handlers.threads import HANDLER_THREADS, threads_of
+from timeball.client.handlers.threads import (
+    HANDLER_THREADS,
+    PoolWork,
+    has_busy_threads,
+    running_branch,
+    unfinished_work,
+)
 from timeball.client.messages import digest_of
-from timeball.client.messages.internal_records import AFTER_AGENTS, OVERTOOK, is_internal
+from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
+from timeball.client.runtime.running import IN_POOL
 from timeball.client.transport.scopes import current_loop
 
 
@@ -39,6 +47,7 @@ from timeball.client.transport.scopes import current_loop
 class _Run:
     branch: object
     thread: threading.Thread
+    work: PoolWork | None
     is_checked: bool
     end_tick: int | None = None
     waiting: Sequence[object] = ()
@@ -60,8 +69,6 @@ class AgentRuns:
         self._unreached: set[str] = set()
         self._last_alone: tuple[str, int] | None = None
         """The last stored receive reached that had no other branch beside it, and the tick."""
-        self._overtaken: dict[str, list[str]] = {}
-        """By run that has ended, the receives that it has overtaken in any call of the handler."""
         for name, stored in table.stored.items():
             if stored.kind == "receive" and not is_internal(name):
                 self._unreached.add(name)
@@ -79,11 +86,15 @@ class AgentRuns:
         if in_helper_task and isinstance(branch, asyncio.Task) and (origin := ORIGINS.get(branch)):
             branch = origin.parent()
         self._begun.add(name)
-        self._recent[name] = _Run(branch, threading.current_thread(), not UNCHECKED.get())
+        run = _Run(branch, threading.current_thread(), IN_POOL.work, not UNCHECKED.get())
+        self._recent[name] = run
+        self._check_branch(name, run)
         is_main_behind = any(self._facts[x][2] for x in self._unreached & self._facts.keys())
+        if run.work and not around and self._unreached:
+            receives = filter(None, map(self._table.stored.get, list(self._unreached)))
+            return any(place.is_alone or not place.previous for place in map(place_of, receives))
         if not isinstance(branch, asyncio.Task):
             return True
-        self._check_branch(name, branch)
         if not is_observed(branch.get_loop()):
             own_tasks = 3 if in_helper_task else 1  # a second helper waits for the first to begin
             return is_main_behind or len(asyncio.all_tasks()) <= own_tasks
@@ -92,28 +103,20 @@ class AgentRuns:
         is_only = all(x in waiting or is_waiting_for(branch, x) for x in live)
         return waiting[-1] not in live and (is_main_behind or is_only)
 
-    def _check_branch(self, name: str, branch: asyncio.Task[Any]) -> None:
+    def _check_branch(self, name: str, run: _Run) -> None:
         """Refuse a newer run in a branch that has outlasted a receive which was stored alone."""
         if self._last_alone is None or UNCHECKED.get() or self._context.cleaning_up:
             return
         receive, tick = self._last_alone
-        is_beside = any(each.tick < tick for each in map(ORIGINS.get, lineage(branch)) if each)
+        is_beside = any(began < tick for began in _start_ticks(run.work or run.branch))
         is_new = f"{name}/prompt" not in self._table.stored or self._is_newer(name, receive)
         if is_beside and is_new and receive in self._table.stored:  # else it has lost a `first`
             self._context.start_durable().fail(_beside(receive, name))
 
-    def finish(self, name: str, is_first_end: bool) -> None:
+    def finish(self, name: str) -> None:
         """Record that a run has its result. It then stands for the runs inside it."""
         if run := self._recent.get(name):
             run.waiting, run.end_tick = _waiting_for(run.branch), next(TICKS)
-            fact = OVERTOOK + digest_of(name)
-            if stored := self._table.stored.get(fact):
-                self._overtaken[name] = stored.value
-            elif is_first_end and (
-                receives := [x for x in sorted(self._unreached) if self._is_newer(name, x)]
-            ):
-                self._overtaken[name] = receives
-                self._table.add_value_fact(fact, receives)
         for other in list(self._recent):
             if other.startswith(f"{name}/"):
                 self._recent.pop(other, None)
@@ -122,10 +125,10 @@ class AgentRuns:
         """Record that a branch makes a call. Raises `CheckpointMismatch`."""
         if call.kind == "receive":
             self._unreached.discard(call.name)
-            if self._recent or call.name in self._facts:
+            if self._recent or call.name in self._facts or call.name in self._table.stored:
                 self._note_receive(call.name, branch)
         is_early = self._unreached and call.kind == "value" and call.name not in self._table.stored
-        if is_early and self.is_only(branch):
+        if is_early and self.is_only():
             self.added_calls.append(call.name)
 
     def note_outcome(self, name: str) -> None:
@@ -151,26 +154,35 @@ class AgentRuns:
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:
                     raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
-            if earlier_every is not None:
+            place = place_of(self._table.stored[name])
+            was_alone = place.is_alone if place.previous else earlier_every is not None
+            if was_alone:
                 self._last_alone = name, next(TICKS)
             for key, run in self._recent.copy().items():
-                if run.is_checked and key not in earlier_own:
-                    self._check_run(key, run, name, branch, was_alone=earlier_every is not None)
+                if run.is_checked and key not in earlier_own and self._is_newer(key, name):
+                    self._check_run(key, run, name, branch, was_alone)
 
     def _check_run(
         self, name: str, run: _Run, receive: str, branch: object, was_alone: bool
     ) -> None:
         """Refuse a stored receive that a newer run precedes, or could be waiting for."""
-        if run.end_tick is None:
-            is_running = isinstance(run.branch, asyncio.Task) and not run.branch.done()
-            is_beside = was_alone and is_running and run.branch is not branch
-            if is_beside and self._is_newer(name, receive):
-                raise _beside(receive, name)
-            return
-        is_overtaken = receive in self._overtaken.get(name, ())
-        is_before = was_alone or is_overtaken or self._precedes(run, run.waiting, branch)
-        if is_before and self._is_newer(name, receive):
-            raise _mismatch(receive, f"before the agent {name!r}, which this code runs first")
+        if run.end_tick is not None:
+            if was_alone or self._precedes(run, run.waiting, branch):
+                raise _mismatch(receive, f"before the agent {name!r}, which this code runs first")
+        elif not self._is_running(run) or run.branch is branch:
+            return  # it has failed, or has lost a race
+        elif was_alone:
+            raise _beside(receive, name)
+        self._context.warn(
+            f"the task began to wait for {receive!r} before the agent {name!r} began in another "
+            "branch. If a deploy has added that agent, the message is not about its result. "
+            f"{NAME_THE_SUBJECT}"
+        )
+
+    def _is_running(self, run: _Run) -> bool:
+        if isinstance(run.branch, asyncio.Task):
+            return not run.branch.done()
+        return run.work in unfinished_work(self._context) if run.work else run.thread.is_alive()
 
     def _precedes(self, run: _Run, waiting: Sequence[object], branch: object) -> bool:
         """Whether a run ends before this point of a branch, given the branches that wait for it."""
@@ -186,11 +198,11 @@ class AgentRuns:
             return is_observed(branch.get_loop()) and branch not in ORIGINS
         return branch is HANDLER_THREADS.get(self._context)
 
-    def is_only(self, branch: object) -> bool:
-        """Whether this is the handler's own task or thread, and no other is running."""
-        if branch is HANDLER_THREADS.get(self._context):
-            return not any(thread.is_alive() for thread in threads_of(self._context))
-        return is_alone(branch)
+    def is_only(self) -> bool:
+        """Whether the caller is the handler's own task or thread, and no other is running."""
+        branch = running_branch()
+        is_main = branch is HANDLER_THREADS.get(self._context) or is_alone(branch)
+        return is_main and not has_busy_threads(self._context)
 
     def _is_newer(self, run: str, receive: str) -> bool:
         prompt, names = f"{run}/prompt", list(self._table.stored)
@@ -202,6 +214,15 @@ def _waiting_for(branch: object) -> list[object]:
     pairs = pairwise(lineage(branch if isinstance(branch, asyncio.Task) else None))
     joined = takewhile(lambda pair: is_waiting_for(pair[1], pair[0], in_race=False), pairs)
     return [branch, *(parent for _, parent in joined)]
+
+
+def _start_ticks(branch: object) -> Iterator[int]:
+    """Yield when a task or the work of a pool was started, and when each of its ancestors was."""
+    while isinstance(branch, PoolWork):
+        yield branch.tick
+        branch = branch.submitter
+    if isinstance(branch, asyncio.Task):
+        yield from (each.tick for each in map(ORIGINS.get, lineage(branch)) if each)
 
 
 def _is_started_in(task: asyncio.Task[Any], prefix: str) -> bool:

@@ -131,8 +131,24 @@ def random_program(seed: int) -> Node:
         kind = "sequence" if kind == "finally" else kind
         return node(kind, build(left, inner), build(size - left, inner))
 
+    def approvals():
+        """Groups of a draft, a receive and an effect. The last effect may be the result."""
+        name, drafts = f"n{next(numbers)}", ["checkpoint"] * (rng.random() < 0.5)
+        size = rng.choice([2, 2, 3])
+
+        def group(number):
+            kinds = [["checkpoint"], ["enqueue"], ["send"], *[[]] * (number == size - 1)]
+            effect = map(node, rng.choice(kinds))
+            approval = Node("approval", f"{name}.{number}")
+            return node("sequence", *map(node, drafts), approval, *effect)
+
+        return Node("approvals", name, tuple(map(group, range(size))))
+
     program = build(steps, [])
-    if rng.random() > 0.2:
+    if (chance := rng.random()) > 0.94:
+        parts = rng.sample([program, approvals()], 2)
+        return node(rng.choice(["sequence", "gather", "group", "library"]), *parts)
+    if chance > 0.2:
         return program
     late = node(_LATE + rng.choice(_LIMIT_KINDS), seconds=LIMITS_S[0])
     if rng.random() < 0.3 or any(each.kind == "shield" for each in program.walk()):
@@ -146,6 +162,11 @@ def _is_cancelled_repeatedly(around: list[str]) -> bool:
     """anyio spins while an asyncio task within its scope cleans up, so virtual time would stand."""
     inside = dropwhile(lambda kind: kind not in _ANYIO, around)
     return any(kind in _ASYNCIO for kind in inside)
+
+
+def message_of(step: str) -> str:
+    """Return the name of the message for a step. Its value is `f"sent {step}"`."""
+    return f"sent {step.partition('.')[0]}"
 
 
 class Declined(Exception):
@@ -183,6 +204,15 @@ class World:
     async def checkpoint(self, run, name: str, function, *args) -> str:
         """Make a call that a deploy may change."""
         return await run.checkpoint(name, function, *args)
+
+    def groups(self, approvals: Node) -> tuple[Node, ...]:
+        """Return the parts of a node, which a deploy may change."""
+        return approvals.parts
+
+    async def approval(self, run, name: str) -> str:
+        """Make a receive whose name repeats."""
+        await run.receive(message_of(name))
+        return f"sent {name}"
 
     def began(self, effect: str) -> None:
         """The task makes the call that has this effect."""
@@ -300,6 +330,9 @@ class Interpreter:
             # A passive scope may not do work of its own, such as an enqueue.
             with self._run.scope(node.name, passive=node.kind != "scope"), self._run.scope("in"):
                 await self.perform(node.parts[0])
+        elif node.kind == "approvals":
+            for group in self._world.groups(node):
+                await self.perform(group)
         elif node.kind == "twins":
             twins = (self._twin(part.name) for part in node.parts)
             self.seen[node.name] = str(await asyncio.gather(*twins))
@@ -453,6 +486,8 @@ class Interpreter:
                 return await self._world.enqueue(name)
             case "send":
                 return await self._world.send(name)
+            case "approval":
+                return await self._world.approval(run, name)
             case "collect":
                 return await run.receive("late")
             case "stay" | "sleep" | "endless sleep":

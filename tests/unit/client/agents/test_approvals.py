@@ -1,7 +1,9 @@
 """A stored receive follows the same runs of agents in every replay."""
 
 import asyncio
+import contextvars
 import re
+import threading
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -359,3 +361,67 @@ def test_an_agent_that_is_moved_before_a_receive_does_not_get_its_approval(jobs,
     assert jobs.send("start", None) == "suspended"
     is_deployed = True
     assert_every_attempt_fails(jobs)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("place", ["task", "pool"])
+def test_the_first_agent_of_a_task_is_not_added_beside_a_receive(jobs, model, place, has_begun):
+    async def ask():
+        def search() -> None:
+            """Search."""
+            begun.set()
+            received.wait()
+
+        async def revise():
+            if not has_begun:
+                await asyncio.to_thread(received.wait)
+            await pydantic_ai(model.url, name="revise", tools=[search])()
+
+        run, begun, received = current_execution(), threading.Event(), threading.Event()
+        if is_deployed:
+            work = revise() if place == "task" else in_pool(revise)
+            task = asyncio.ensure_future(work)
+            task.add_done_callback(lambda _: begun.set())
+            if has_begun:
+                await asyncio.to_thread(begun.wait)
+        try:
+            await run.receive("approval")
+        finally:
+            received.set()
+        await task
+
+    def in_pool(function):
+        work = contextvars.copy_context().run, lambda: asyncio.run(function())
+        return asyncio.get_running_loop().run_in_executor(None, *work)
+
+    is_deployed = False
+    model.script += [Say(calls=[Call("search")]), Say()]
+    assert jobs.start(ask) == "suspended"
+    is_deployed = True
+    assert jobs.send("approval", None) == "retry"
+    assert re.search(r"/tests/\S+\.py:\d+: .*'revise'", str(jobs.cluster.errors[0]))
+
+
+@pytest.mark.parametrize("place", ["task", "pool"])
+def test_a_late_receive_that_an_agent_overtakes_causes_only_a_warning(jobs, model, place):
+    async def ask():
+        async def side():
+            if is_replay:
+                await pydantic_ai(model.url, name="find")()
+            else:
+                await asyncio.to_thread(time.sleep, 0.2)
+                raise ConnectionError
+
+        work = side() if place == "task" else asyncio.to_thread(lambda: asyncio.run(side()))
+        task = asyncio.create_task(work)
+        await asyncio.wait([task], timeout=60 if is_replay else 0)
+        await asyncio.gather(current_execution().receive("approval"), task)
+
+    is_replay = False
+    model.script += [Say()]
+    assert jobs.start(ask) == "retry"
+    is_replay = True
+    jobs.send("approval", None)
+    jobs.cluster.advance(timedelta(seconds=30))
+    assert jobs.job.state() == "succeeded", jobs.cluster.errors
+    assert "subject in the message's name" in " ".join(jobs.execution().warnings)

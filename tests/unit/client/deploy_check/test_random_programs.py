@@ -4,7 +4,7 @@ import asyncio
 import os
 
 from support.deploy_checks import DAY, release, report
-from support.tasks.replay_programs import Interpreter, World, child, random_program
+from support.tasks.replay_programs import Interpreter, World, child, message_of, random_program
 from timeball.client import Worker, current_execution
 
 PROGRAMS = int(os.environ.get("TIMEBALL_CHECKED_PROGRAMS", "15"))
@@ -21,7 +21,7 @@ async def test_unchanged_random_programs_have_no_findings(client):
         if not any(node.kind.endswith("loop") or "late" in node.kind for node in program.walk()):
             job = await task.submit(client, seed)
             for node in program.walk():
-                await job.send_message(f"sent {node.name}", f"sent {node.name}")
+                await job.send_message(message_of(node.name), f"sent {node.name}")
     for seconds in (1, 5, 2_000):
         async with Worker(client, tasks=[task, child], concurrency=1_000):
             await asyncio.sleep(seconds)

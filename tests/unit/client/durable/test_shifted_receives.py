@@ -1,37 +1,58 @@
 """A deploy that shifts the numbers of receives does not give a message to another question."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 
 import pytest
 
 from support.tasks.replays import HOUR, MINUTE, started
-from timeball.client import Conflict, Retry, TaskFailed, current_execution, task
+from timeball.client import Conflict, NotFound, Retry, Snooze, TaskFailed, current_execution, task
 
 A, B = ["draft a", "?", "send a"], ["draft b", "?", "send b"]
 RETRY = Retry(max_attempts=3, initial_ms=10, max_ms=10)
 
 
+@task
+async def mail(text: str) -> None:
+    pass
+
+
 class Program:
-    """Makes a checkpoint for each step, and waits for an approval at each "?"."""
+    """Waits for an approval at each "?". Any other step is a checkpoint, unless its name says."""
 
     def __init__(self, steps, form="receive"):
-        self.steps, self.effects, self._form = steps, [], form
+        self.steps, self.effects, self.warnings, self._form = steps, [], [], form
 
     async def body(self, run):
+        if self._form != "branch":
+            return await self._perform(run)
+        other = asyncio.create_task(run.sleep("other", 2 * HOUR))
+        return await asyncio.gather(self._perform(run), other)
+
+    async def _perform(self, run):
         for step in self.steps:
             if step.startswith("patched") and not await run.patched(step):
                 continue
             with run.unchecked() if step.startswith("unchecked") else nullcontext():
-                if not step.endswith("?"):
+                if step.startswith("enqueue"):
+                    await mail.aenqueue(step)
+                elif step.startswith("write"):
+                    run.write("items", step)
+                elif not step.endswith("?"):
                     await run.checkpoint(step, self.effects.append, step)
                 elif self._form == "first":
                     await run.first(run.receive("approval"), run.sleep("expiry", 9 * HOUR))
                 else:
-                    await getattr(run, self._form)("approval")
+                    await getattr(run, self._form.replace("branch", "receive"))("approval")
 
     def plain(self) -> None:
-        run = current_execution()
+        if self._form == "plain":
+            return self._perform_blocking(current_execution())
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(self._perform_blocking, current_execution()).result()
+
+    def _perform_blocking(self, run) -> None:
         for step in self.steps:
             if step == "?":
                 run.sync.receive("approval")
@@ -40,10 +61,15 @@ class Program:
 
     async def deploy(self, steps, approvals):
         """Change the steps after so many approvals, and then approve all that is left."""
+
+        @task(name=mail.name)
+        async def deliver(text: str) -> None:
+            self.effects.append(text)
+
         body = self.body
-        if self._form == "plain":
+        if self._form in ("plain", "pool"):
             body = task(name="plain", retry=RETRY)(lambda: self.plain())
-        async with started(body) as execution:
+        async with started(body, deliver) as execution:
             for _ in range(approvals):
                 await execution.send("approval")
             await asyncio.sleep(60)
@@ -52,10 +78,17 @@ class Program:
             for _ in range(3):
                 with suppress(Conflict):  # it has ended
                     await execution.send("approval")
-            await execution.result()
+            try:
+                await execution.result()
+            finally:
+                await asyncio.sleep(1)
+                view = await execution.view()
+                self.warnings = view.warnings
+                if view.streams:
+                    self.effects += [x async for x in execution.job.stream("items", follow=False)]
 
 
-@pytest.mark.parametrize("form", ["receive", "receive_request", "first", "plain"])
+@pytest.mark.parametrize("form", ["receive", "receive_request", "first", "plain", "branch", "pool"])
 @pytest.mark.parametrize(
     ("old", "approvals", "new", "effects"),
     [
@@ -74,6 +107,82 @@ async def test_an_approval_does_not_go_to_another_question(form, old, approvals,
     assert program.effects == effects
 
 
+@pytest.mark.parametrize("form", ["receive", "branch"])
+@pytest.mark.parametrize(
+    ("first", "effect"),
+    [("enqueue a", ["enqueue b"]), ("send a", ["enqueue b"]), ("send a", ["write b"]), ("a", [])],
+)
+async def test_no_enqueue_item_or_result_rests_on_another_approval(form, first, effect):
+    program = Program(["?", first, "?", *effect], form)
+    with pytest.raises(TaskFailed, match=r"test_shifted_receives.py:\d+: .*run\.patched"):
+        await program.deploy(["?", *effect], 1)
+    assert not program.effects
+
+
+@pytest.mark.parametrize("form", ["receive", "branch"])
+@pytest.mark.parametrize(("old", "new"), [(B, A[1:] + B), (B[1:], A + B[1:])])
+async def test_a_receive_that_may_have_been_added_causes_a_warning(form, old, new):
+    program = Program(old, form)
+    await program.deploy(new, 0)
+    assert sum("subject in the message's name" in each for each in program.warnings) == 1
+
+
+async def test_one_name_on_two_lines_causes_a_warning():
+    async def body(run):
+        await run.receive("approval")
+        await run.receive("approval")
+
+    async with started(body) as execution:
+        await execution.send("approval")
+        await asyncio.sleep(60)
+        (warning,) = (await execution.view()).warnings
+        assert "subject in the message's name" in warning
+
+
+@pytest.mark.parametrize("cause", ["snooze", "error"])
+async def test_a_change_that_is_made_again_between_receives_is_accepted(cause):
+    snoozes = [MINUTE] * (cause == "snooze")
+
+    async def body(run):
+        for number in range(3):
+            await run.receive("m")
+            await mail.aenqueue(str(number))
+            if cause == "error":
+                with suppress(NotFound):
+                    await run.client.send_message("1-1", "m")
+        if snoozes:
+            raise Snooze(snoozes.pop())
+
+    async with started(body, mail) as execution:
+        for _ in range(3):
+            await asyncio.sleep(10)
+            await execution.send("m")
+        await execution.result()
+
+
+async def test_branches_that_share_a_list_may_take_other_items_in_a_replay():
+    lag_s = 0
+
+    async def body(run):
+        async def work():
+            for item in items:
+                await run.receive(f"approval {item}")
+                await run.checkpoint(f"send {item}", int)
+                await asyncio.sleep(lag_s * (item == "a"))
+
+        items = iter("abc")
+        await asyncio.gather(work(), work())
+
+    async with started(body) as execution:
+        for item in "abc":
+            await execution.send(f"approval {item}")
+            await asyncio.sleep(60)
+            lag_s = 20
+        await execution.result()
+        assert not [x for x in (await execution.view()).attempts if x.error_type]
+
+
+@pytest.mark.parametrize("form", ["receive", "branch"])
 @pytest.mark.parametrize(
     ("new", "effects"),
     [
@@ -89,8 +198,8 @@ async def test_an_approval_does_not_go_to_another_question(form, old, approvals,
         ),
     ],
 )
-async def test_a_change_that_shifts_no_receive_is_accepted(new, effects):
-    program = Program(A + B)
+async def test_a_change_that_shifts_no_receive_is_accepted(form, new, effects):
+    program = Program(A + B, form)
     await program.deploy([*new, "?"], 1)
     assert program.effects == [*effects, "send b"]
 
