@@ -19,6 +19,7 @@ from timeball.cluster.history.search_text import parse_filter, parse_search
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import QueueScope, ScopedCall
 from timeball.cluster.state.features.bulk import obstacles
+from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
 from timeball.cluster.wire.ids import has_state
@@ -111,6 +112,15 @@ class Selection:
         if starts_work and not self.call.has_limits_of(match.execution.job.options):
             return obstacles.FOREIGN_LIMIT
         machine = self._machine
-        return obstacles.obstacle(
+        reason = obstacles.obstacle(
             self.request, match.execution, now_ms, machine.workflows, machine.keys
         )
+        if not reason and self.request.kind == MOVE and self._is_ordered(match.execution.job):
+            return obstacles.QUEUE_KEY  # it could overtake the jobs of its key that stay
+        return reason
+
+    def _is_ordered(self, job: Job) -> bool:
+        """Whether the job has a place in the order of a key, which each queue keeps for itself."""
+        configured = self._machine.configured.get(job.queue)
+        limits_keys = configured is not None and configured.settings.max_concurrency_per_key > 0
+        return limits_keys and bool(job.options.hold_key and job.options.concurrency_key)

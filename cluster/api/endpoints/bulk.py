@@ -48,7 +48,7 @@ _EXPLANATIONS: Final = {
     obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
     obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
     obstacles.STATE_CHANGED: "They ended or changed before their turn.",
-    obstacles.QUEUE_KEY: "They are debounced, or hold a key that applies only within their queue.",
+    obstacles.QUEUE_KEY: "They are debounced, ordered or unique by a key within their queue.",
     obstacles.KEY_TAKEN: "Another job now holds their idempotency key.",
     obstacles.JOB_CANCELLED: "Their job has been cancelled.",
     obstacles.EXPIRED: "They have expired.",

@@ -57,6 +57,14 @@ RULES = (
         ["test_worker_of_the_old_queue_never_gets_a_moved_job"],
     ),
     Mutant(
+        "bulk-move-breaks-key-order",
+        "A job that is ordered by its key stays in its queue.",
+        "cluster/background/selection.py::Selection.obstacle",
+        "self._is_ordered(match.execution.job)",
+        "False",
+        ["test_move_keeps_the_order_of_a_key"],
+    ),
+    Mutant(
         "bulk-move-ignores-quota",
         "A move respects the target's quota.",
         f"{STATE}/effects.py::move",

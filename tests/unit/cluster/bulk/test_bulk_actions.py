@@ -305,6 +305,19 @@ async def test_move_leaves_jobs_whose_key_belongs_to_their_queue(history_nodes):
 
 
 @virtual
+async def test_move_keeps_the_order_of_a_key(history_nodes):
+    client = await history_nodes().ready()
+    await client.update_queue("mail", max_concurrency_per_key=1)
+    await submit(client, 3, concurrency_key="ordered", hold_key=True)
+    (first,) = await claim(client)
+    await submit(client, 1, concurrency_key="unordered")
+    done = await previewed_and_done(client, "move", queue="mail", to_queue="b")
+    assert done == (1, {"running": 1, "queue_key": 2})
+    await client.complete([Success(first.execution_id, first.token)])
+    assert await act(client, "move", queue="mail", to_queue="b") == (0, {"queue_key": 2})
+
+
+@virtual
 async def test_bulk_move_and_retry_respect_the_quota_of_the_queue(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
