@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import faulthandler
+import functools
 import gc
 import logging
+import os
 import random
 import signal
 import sys
@@ -74,8 +76,11 @@ _log = logging.getLogger("timeball")
 )
 @log_format_option
 @click.option("--check-host", is_flag=True, hidden=True)  # set by `timeball dev`
+@click.option("--lifeline", is_flag=True, hidden=True)  # likewise: stop when standard input ends
 @reporting_errors()
-def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> None:
+def server(
+    config: Path, name: str, log_format: LogFormat, check_host: bool, lifeline: bool
+) -> None:
     """Run one node of a cluster."""
     settings = load_settings(config)
     # Before the next check, because an updated file no longer lists a removed node.
@@ -88,16 +93,24 @@ def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> 
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
-    sys.exit(uvloop.run(_serve(settings, name)))
+    sys.exit(uvloop.run(_serve(settings, name, lifeline)))
 
 
-async def _serve(settings: Settings, name: str) -> int:
+async def _serve(settings: Settings, name: str, lifeline: bool) -> int:
+    if lifeline:
+        asyncio.get_running_loop().add_reader(sys.stdin, _stop_at_end_of_input)
     if not alarm.AVAILABLE:
         return await _run_node(settings, name, LoopTimers())
     call_soon = asyncio.get_running_loop().call_soon
     timers = AlignedTimers(alarm.TimerFd, call_soon, time.monotonic_ns, time.time_ns)
     with contextlib.closing(timers):
         return await _run_node(settings, name, timers)
+
+
+def _stop_at_end_of_input() -> None:
+    asyncio.get_running_loop().remove_reader(sys.stdin)
+    _log.info("stopping, because `timeball dev` has ended")
+    signal.raise_signal(signal.SIGTERM)
 
 
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
@@ -187,18 +200,23 @@ def dev(
     """
     data = data or Path(DEV_DIRECTORY, "sample" if sample else "")
     config = data / "timeball.toml"
+    read_end, write_end = os.pipe()
+    for end in (read_end, write_end):
+        click.get_current_context().call_on_close(functools.partial(os.close, end))
     try:
         prepare_config(config, base_port)
         (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
-        cluster = LocalCluster(config, check_host=True)
+        cluster = LocalCluster(config, check_host=True, lifeline=read_end)
         ports = (f"{node.http.port}\n" for node in cluster.settings.nodes)
         (data / DEV_PORTS_FILE).write_text("".join(ports), "ascii")
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
-    companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
+    companions = (
+        [Companion("the sample workload", write_end, "timeball.bench.sample")] if sample else []
+    )
     if worker_arguments:
         arguments = ("worker", "--reload", *worker_arguments)
-        companions.append(Companion("the worker", "timeball.client.cli", arguments))
+        companions.append(Companion("the worker", write_end, "timeball.client.cli", *arguments))
     asyncio.run(_develop(cluster, companions))
 
 

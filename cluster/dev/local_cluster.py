@@ -2,12 +2,17 @@
 
 Each node runs in its own session, so Ctrl-C reaches only the parent, which stops the nodes in
 order. A node's log is written to `<name>.log` beside the configuration.
+
+If `timeball dev` is killed, its processes still stop in that order. Linux sends each companion
+SIGTERM. The nodes read a pipe, the *lifeline*, which `timeball dev` and its companions hold open,
+and stop at its end. So a worker can still report the jobs that it finishes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import errno
 import hashlib
 import os
@@ -46,6 +51,7 @@ ADMIN_KEY_FILE = "admin.key"
 PORTS = range(12_000, 32_000)
 NODE_COMMAND = ("timeball.cluster.cli.server", "server")
 """The module that a node's process runs, and its first argument."""
+_PR_SET_PDEATHSIG = 1
 
 _views = msgspec.json.Decoder(ClusterView)
 
@@ -158,12 +164,19 @@ class LocalCluster:
     launcher: Sequence[str] = ()
     """A command that each node is started through, such as one that sets a limit."""
 
-    def __init__(self, config: Path, *, check_host: bool = False) -> None:
+    def __init__(
+        self, config: Path, *, check_host: bool = False, lifeline: int | None = None
+    ) -> None:
         """Load a configuration whose nodes are all on this machine.
 
         With `check_host`, they reject foreign host names even without `process.allowed_hosts`.
+        `lifeline` is the read end of a pipe, at whose end they stop.
         """
-        self._server_options = ("--check-host",) if check_host else ()
+        self._server_options = ["--check-host"] if check_host else []
+        self._stdin = asyncio.subprocess.DEVNULL
+        if lifeline is not None:
+            self._server_options.append("--lifeline")
+            self._stdin = lifeline
         self.config = config
         self.settings: Settings = load_settings(config)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -305,7 +318,7 @@ class LocalCluster:
     ) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
             *(*self.launcher, sys.executable, "-P", "-m", *NODE_COMMAND, *options),
-            stdin=asyncio.subprocess.DEVNULL,
+            stdin=self._stdin,
             stdout=log,
             stderr=log,
             start_new_session=True,
@@ -502,11 +515,13 @@ class Companion:
     """A client process that `timeball dev` runs beside its nodes, such as a worker.
 
     It is a Python module with the cluster's addresses in its environment. It has its own session,
-    so Ctrl-C reaches only `timeball dev`, which stops it before the nodes.
+    so Ctrl-C reaches only `timeball dev`, which stops it before the nodes. It inherits
+    `lifeline`, the write end of the nodes' pipe.
     """
 
-    def __init__(self, name: str, module: str, arguments: Sequence[str] = ()) -> None:
+    def __init__(self, name: str, lifeline: int, module: str, *arguments: str) -> None:
         self.name = name
+        self._lifeline = lifeline
         self._command = (sys.executable, "-P", "-m", module, *arguments)
         self._process: asyncio.subprocess.Process | None = None
 
@@ -516,7 +531,11 @@ class Companion:
         inherited = {name: value for name, value in os.environ.items() if name not in access}
         own = {"TIMEBALL_URLS": ",".join(cluster.urls), **cluster.client_environment}
         self._process = await asyncio.create_subprocess_exec(
-            *self._command, env=inherited | own, start_new_session=True
+            *self._command,
+            env=inherited | own,
+            start_new_session=True,
+            pass_fds=[self._lifeline],
+            preexec_fn=_ending_with_parent(),
         )
         return await self._process.wait()
 
@@ -530,3 +549,17 @@ class Companion:
         """Wait until the process has exited, if it was started."""
         if self._process is not None:
             await self._process.wait()
+
+
+def _ending_with_parent() -> Callable[[], None] | None:
+    """Return a `preexec_fn` by which a child gets SIGTERM when this process dies. Linux only."""
+    if sys.platform != "linux":
+        return None
+    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+
+    def prepare() -> None:
+        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
+        if os.getppid() != parent:
+            os._exit(1)
+
+    return prepare

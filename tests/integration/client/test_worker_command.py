@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+import sys
 import time
 import urllib.request
 from collections import Counter
@@ -14,6 +15,7 @@ import pytest_asyncio
 
 from support.tasks.worker_programs import free_dev_port, open_project
 from timeball.client import Outbox
+from timeball.cluster.dev.local_cluster import LOOPBACK, port_problem
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -68,6 +70,18 @@ async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(proje
     dev.process.send_signal(signal.SIGINT)
     assert await dev.exit_code() == 0
     assert "Traceback" not in dev.output
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a signal at the parent's death")
+async def test_nodes_and_worker_stop_when_dev_is_killed(project):
+    base = free_dev_port()
+    dev = await project.run(f"dev tasks --base-port {base}")
+    await dev.ready()
+    dev.process.kill()
+    await dev.exit_code()  # also waits for the worker
+    async with asyncio.timeout(60):
+        while any(port_problem(LOOPBACK, base + node) for node in range(3)):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
 
 
 async def test_worker_that_hangs_at_import_says_why_and_reloads_the_fix(project):
