@@ -37,6 +37,7 @@ from timeball.client.values.hashes import (
     inputs_of_job,
 )
 from timeball.client.values.record_defaults import earlier_forms, note_payload
+from timeball.client.values.task_aliases import under_all_names
 from timeball.client.values.value_types import encode_message
 
 MAX_ENQUEUES = 10_000
@@ -193,7 +194,7 @@ class Enqueues:
             self._add("create", requests[place], result)
         return known
 
-    def _candidates(self, method: str, request: bytes) -> Iterator[tuple[_Earlier, bool]]:
+    def _candidates(self, method: str, decoded: Any) -> Iterator[tuple[_Earlier, bool]]:
         """Yield the earlier requests that match, likeliest first, and whether exactly."""
 
         def stored_with(own: Hashes) -> Iterator[tuple[_Earlier, bool]]:
@@ -201,7 +202,7 @@ class Enqueues:
                 if each.whole.hash == own.hash:
                     yield each, each.whole.exact in (None, own.exact)
 
-        decoded, hashes_of = msgspec.msgpack.decode(request), functools.partial(_hashes, method)
+        hashes_of = functools.partial(_hashes, method)
         yield from stored_with(whole := hashes_of(decoded))
         own = canonical_hashes(decoded, hashes_of) or Canonical(*whole)
         for each in list(self._stored.get(own.hash, ())):
@@ -213,9 +214,10 @@ class Enqueues:
 
     def _take(self, method: str, request: bytes) -> Any:
         stored = None
-        for each, is_exact in (
-            self._candidates(method, request) if self._unmatched and request else ()
-        ):
+        forms = (
+            under_all_names(msgspec.msgpack.decode(request)) if self._unmatched and request else ()
+        )
+        for each, is_exact in (x for form in forms for x in self._candidates(method, form)):
             if is_exact:
                 stored = each
                 break

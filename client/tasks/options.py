@@ -34,7 +34,7 @@ from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion, validated
 from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks.arguments import Parameters
-from timeball.client.workflows.steps import record_aliases
+from timeball.client.values.task_aliases import record_aliases
 
 
 class JobDurations(TypedDict, total=False):
@@ -229,12 +229,12 @@ def with_debounced_defaults(
 
 
 def checked_aliases(name: str, aliases: Sequence[str]) -> tuple[str, ...]:
-    """Return a task's aliases, and record them for workflows. Raises TypeError or ValueError."""
+    """Return a task's aliases, and record them. Raises TypeError or ValueError."""
     if isinstance(aliases, str):
         raise TypeError(f"task {name!r}: aliases takes a list, such as [{aliases!r}]")
     for alias in aliases:
         if not isinstance(alias, str) or not alias:
             raise ValueError(f"task {name!r}: an alias must be a task name, got {alias!r}")
     if aliases:
-        record_aliases((name, *aliases))
+        record_aliases(name, aliases)
     return tuple(alias for alias in dict.fromkeys(aliases) if alias != name)

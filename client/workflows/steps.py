@@ -23,6 +23,7 @@ import msgspec
 
 from timeball.client.hooks.enqueue import OutgoingCall
 from timeball.client.messages import NewStep, ParentResult, When
+from timeball.client.values.task_aliases import renamed_tasks
 
 INPUTS = "$inputs"
 T = TypeVar("T")
@@ -46,15 +47,10 @@ def base_name(task: str) -> str:
     return re.sub(r"\A[.-]|[^A-Za-z0-9_.-]", "_", task[-64:])
 
 
-_renamed: dict[str, set[str]] = {}
-"""For the base name of a task or of an alias, all base names of that task."""
-
-
-def record_aliases(names: Iterable[str]) -> None:
+def _base_names_like(base: str) -> set[str]:
     """Let `outputs_of` find the steps of a task that was renamed while their workflow ran."""
-    bases = set(map(base_name, names))
-    for base in bases:
-        _renamed.setdefault(base, set()).update(bases)
+    groups = [set(map(base_name, names)) for names in renamed_tasks()]
+    return {base}.union(*(bases for bases in groups if base in bases))
 
 
 def as_ranges(positions: Iterable[int]) -> list[tuple[int, int]]:
@@ -86,7 +82,7 @@ def select(
             if isinstance(wanted, int):
                 selected[name] = direct[wanted]
             elif isinstance(wanted, Added):
-                tasks = _renamed.get(wanted.task, {wanted.task})
+                tasks = _base_names_like(wanted.task)
                 selected[name] = [one for one in added[wanted.of] if _task_of(one) in tasks]
             else:
                 selected[name] = [direct[at] for bounds in wanted for at in range(*bounds)]

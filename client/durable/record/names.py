@@ -33,6 +33,7 @@ from timeball.client.messages import (
 from timeball.client.messages.internal_records import EXACT, REPEATS, TRIED, is_internal
 from timeball.client.values.hashes import Canonical, Hashes, canonical_hashes
 from timeball.client.values.record_defaults import earlier_forms
+from timeball.client.values.task_aliases import under_all_names
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
@@ -158,7 +159,9 @@ class CodeChanges:
             earlier = table.get(tried_marker(call.name))
         differs, is_exact = _differs(call, earlier), None
         if earlier is not None and differs:
-            is_exact = self._compare_forms(call, inputs, earlier)
+            forms = under_all_names(inputs) if call.kind == "call" else [inputs]
+            verdicts = (self._compare_forms(call, form, earlier) for form in forms)
+            is_exact = next((each for each in verdicts if each is not None), None)
             differs = is_exact is None
         self._note_exact(call, inputs, is_exact)
         if call.name not in table:
