@@ -221,6 +221,7 @@ class DurableRun:
                 self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
             )
             self._call_runner.receives.check_change()
+            self._call_runner.handled_errors.check()
 
     @property
     def stored(self) -> Mapping[str, Checkpoint]:

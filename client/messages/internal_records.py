@@ -31,6 +31,7 @@ REPEATS = "$repeats-"  # a name is used again with other arguments
 EXACT = "$exact-"  # hashes of the arguments that a call's hash leaves out
 TRIED = "$tried-"  # a call has used its idempotency key, and has raised
 FAILED = "$failed-"  # a call has raised while other branches went on
+HANDLING = "$handling-"  # a call has reacted to an error from outside the durable calls
 ENQUEUED = "$enqueued-"  # the responses to enqueues and other changes
 RENEWAL = "$renewal-"  # a later lease has paid for an acquisition again
 SKIP = "$skip-"  # listens for an operator's request to skip a message

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.methods.acquisitions import Acquisitions
 from timeball.client.durable.methods.error_writer import ErrorWriter
+from timeball.client.durable.methods.handled_errors import HandledErrors
 from timeball.client.durable.methods.patches import Patches
 from timeball.client.durable.methods.receive_order import ReceiveOrder
 from timeball.client.durable.methods.requests import (
@@ -108,6 +109,13 @@ class CallRunner:
             self.agent_runs.is_only,
         )
         self._table.streams.is_held = self.receives.is_in_doubt
+        self.handled_errors = HandledErrors(
+            self._context,
+            self._table,
+            self._decision,
+            self._interruptions.made,
+            self.agent_runs.is_only,
+        )
         self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
@@ -166,6 +174,7 @@ class CallRunner:
                 self._decision.fail(left_out)
             if call.kind in KINDS_WITH_EFFECTS:
                 self.raised.note_effect()
+            self.handled_errors.note_new(call, self.raised)
 
     def _check_inbox(self, call: DurableCall) -> None:
         """Refuse a new call that would wait for ever, or let the task end with a message unseen."""
@@ -283,6 +292,7 @@ class CallRunner:
             if is_new := not any(table.is_settled(call.name) for call in calls):
                 if calls[0].name not in table.stored:
                     self.receives.check_new(calls[0])
+                    self.handled_errors.check()
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):
@@ -339,6 +349,7 @@ class CallRunner:
         )
         if error is not None:
             self._decision.fail(error)
+        self.handled_errors.check()
         self._warn_of_unreached()
         self._table.streams.discard_unfinished()
 

@@ -20,7 +20,7 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.error_frames import free_later
 from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
-from timeball.client.messages.internal_records import ENQUEUED
+from timeball.client.messages.internal_records import ENQUEUED, HANDLING
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
@@ -71,7 +71,10 @@ class Decision:
         return Suspension(self._context.execution_id, self._context.token, **fields)
 
     def _snoozing(self, snooze: Snooze) -> Suspension:
-        """The next run starts from the top, so it enqueues and writes again."""
+        """The next run starts from the top, so it enqueues and writes again.
+
+        It is also meant to get past an error that this run has handled.
+        """
         drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
         if drop:
             self._context.warn(
@@ -79,6 +82,7 @@ class Decision:
                 "before its stored calls. Make those in a checkpoint. If one is meant to be "
                 "repeated, make it after the last durable call"
             )
+        drop += [name for name in list(self.stored) if name.startswith(HANDLING)]
         drop += [STREAMS_CHECKPOINT] if self.has_written else []
         return self.report(delay_ms=snooze.delay_ms, drop=drop or None)
 

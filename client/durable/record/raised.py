@@ -90,6 +90,11 @@ class Raised:
         """Whether there is an error that the task has not gone on from."""
         return bool(self._open)
 
+    def has(self, error: Exception) -> bool:
+        """Whether a checkpoint has raised this error."""
+        unstored = [each.error for each in list(self._open.values())] + list(self._due.values())
+        return any(each is error for each in (*unstored, *list(self.stored.values())))
+
     def add(self, name: str, error: Exception, branch: object) -> None:
         """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""
         free_later(self._context, error, name)

@@ -155,6 +155,22 @@ RULES = (
         ["test_only_a_retry_gets_the_key_of_a_call_that_has_raised"],
     ),
     Mutant(
+        "retry-goes-on-after-a-reaction-to-its-error",
+        "A replay does nothing new before a call that has reacted to an unstored error.",
+        f"{CALL_RUNNER}._finish",
+        "self.handled_errors.check()",
+        "pass",
+        ["test_a_retry_does_not_ship_an_order_that_was_refunded"],
+    ),
+    Mutant(
+        "replay-repeats-enqueue-of-renamed-task",
+        "A replay recognises an enqueue by the aliases of its task.",
+        "client/handlers/enqueue_log.py::Enqueues._take",
+        "under_all_names(msgspec.msgpack.decode(request))",
+        "[msgspec.msgpack.decode(request)]",
+        ["test_a_replay_does_not_start_the_jobs_of_a_renamed_task_again"],
+    ),
+    Mutant(
         "replay-succeeds-after-its-steps-were-undone",
         "The error of a checkpoint is stored before the task goes on.",
         f"{CALL_RUNNER}._settle",
