@@ -215,6 +215,11 @@ class AgentRun(ScopeRecord):
             self._durable.add_fact(self._end, answers)
 
 
+def tool_of(name: str) -> str:
+    """Return the label of the tool in whose scope a call's name starts; "" if there is none."""
+    return scope["tool"] if (scope := _TOOL_SCOPE.match(name)) else ""
+
+
 def _is_run_or_receive(stored: Checkpoint) -> bool:
     return stored.name.endswith("/prompt") or stored.kind == "receive"
 

@@ -26,7 +26,7 @@ HANDLER_THREADS: dict[ExecutionContext, Thread] = {}
 """The threads in which plain handlers are running."""
 _STARTED: WeakKeyDictionary[Thread, tuple[str, int]] = WeakKeyDictionary()
 """The execution id and the token of the handler that has started each thread."""
-_SUBMITTED: WeakValueDictionary[tuple[str, int], WeakSet[_PoolFuture]] = WeakValueDictionary()
+_SUBMITTED: WeakValueDictionary[tuple[str, int], WeakSet[Any]] = WeakValueDictionary()
 """By execution id and token, the futures of a handler's work. They keep their set alive."""
 _lock = threading.Lock()
 

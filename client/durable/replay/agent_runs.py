@@ -28,7 +28,7 @@ from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, place_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import UNCHECKED
+from timeball.client.handlers.durable_methods import UNCHECKED, Scope
 from timeball.client.handlers.exits import ORIGINS, TICKS, is_observed
 from timeball.client.handlers.threads import (
     HANDLER_THREADS,
@@ -98,8 +98,7 @@ class AgentRuns:
         if not is_observed(branch.get_loop()):
             own_tasks = 3 if in_helper_task else 1  # a second helper waits for the first to begin
             return is_main_behind or len(asyncio.all_tasks()) <= own_tasks
-        waiting = _waiting_for(branch)
-        live = {x for x in family_of([branch]) if not x.done() and _is_started_in(x, around)}
+        waiting, live = _waiting_for(branch), _live_in(around, branch)
         is_only = all(x in waiting or is_waiting_for(branch, x) for x in live)
         return waiting[-1] not in live and (is_main_behind or is_only)
 
@@ -204,6 +203,18 @@ class AgentRuns:
         is_main = branch is HANDLER_THREADS.get(self._context) or is_alone(branch)
         return is_main and not has_busy_threads(self._context)
 
+    def is_only_in(self, prefix: str, entered: object) -> bool:
+        """Whether the caller is the only branch at work in a scope. `entered` has opened that."""
+        branch = running_branch()
+        works = [x for x in unfinished_work(self._context) if _is_in(x.scope, prefix)]
+        if isinstance(branch, PoolWork) and works == [branch]:  # as from `asyncio.to_thread`
+            branch, works = branch.submitter, []
+            if not isinstance(branch, asyncio.Task):
+                return False
+        waiting = _waiting_for(branch)
+        live = _live_in(prefix, branch) if isinstance(branch, asyncio.Task) else set()
+        return entered in waiting and not works and live <= set(waiting)
+
     def _is_newer(self, run: str, receive: str) -> bool:
         prompt, names = f"{run}/prompt", list(self._table.stored)
         return prompt in takewhile(lambda name: name != receive, reversed(names))
@@ -225,10 +236,14 @@ def _start_ticks(branch: object) -> Iterator[int]:
         yield from (each.tick for each in map(ORIGINS.get, lineage(branch)) if each)
 
 
-def _is_started_in(task: asyncio.Task[Any], prefix: str) -> bool:
-    if (origin := ORIGINS.get(task)) is None:
-        return False
-    return (f"{origin.scope.path}/" if origin.scope else "").startswith(prefix)
+def _live_in(prefix: str, task: asyncio.Task[Any]) -> set[asyncio.Task[Any]]:
+    """Return the unfinished tasks that the handler of this one has started in a scope."""
+    origins = ((x, ORIGINS.get(x)) for x in family_of([task]) if not x.done())
+    return {x for x, origin in origins if origin and _is_in(origin.scope, prefix)}
+
+
+def _is_in(scope: Scope | None, prefix: str) -> bool:
+    return (f"{scope.path}/" if scope else "").startswith(prefix)
 
 
 def _beside(receive: str, run: str) -> CheckpointMismatch:

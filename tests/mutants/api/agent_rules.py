@@ -201,6 +201,14 @@ RULES = (
         ["test_an_added_agent_that_outlasts_the_receive_does_not_get_the_approval"],
     ),
     Mutant(
+        "waiting-node-repeats-tool",
+        "A node that waits does not call a tool again with other arguments.",
+        "client/agents/langgraph_replays.py::NodeRun.check_arguments",
+        "is_replaced and",
+        "False and",
+        ["test_a_node_that_waits_does_not_call_its_tool_again"],
+    ),
+    Mutant(
         "late-agent-counts-as-added",
         "A run is not compared with the calls of a branch that lags.",
         f"{RUNS}::AgentRun._displaced_call",

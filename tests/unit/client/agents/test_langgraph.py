@@ -1,5 +1,6 @@
 """Durable graphs of LangGraph, against a model server whose answers never repeat."""
 
+import asyncio
 import json
 import operator
 import time
@@ -434,6 +435,47 @@ def test_a_node_that_has_ended_does_not_call_its_tool_again(jobs, search, effect
     jobs.cluster.run_until_idle()
     assert (jobs.job.state(), effects) == ("dead", ["tea 0"])
     assert "'LangGraph/look_up' had ended" in str(jobs.cluster.errors[-1])
+
+
+@pytest.mark.parametrize(
+    ("is_plain", "how"), [(True, "invoke"), (True, "ainvoke"), (False, "ainvoke")]
+)
+def test_a_node_that_waits_does_not_call_its_tool_again(jobs, search, effects, is_plain, how):
+    def plain(_):
+        durable(tool(search)).invoke({"query": f"tea {len(effects)}"})
+        current_execution().sync.receive("approval")
+
+    async def look_up(_):
+        await durable(tool(search)).ainvoke({"query": f"tea {len(effects)}"})
+        await current_execution().receive("approval")
+
+    assert jobs.start(replayed(graph_of(plain if is_plain else look_up), how)) == "suspended"
+    assert (jobs.send("approval", None), effects) == ("retry", ["tea 0"])
+    assert "other arguments" in str(jobs.cluster.errors[-1])
+
+
+def test_a_tool_that_has_failed_beside_a_wait_of_its_node_runs_again(jobs, search, effects):
+    async def look_up(_):
+        async def failing():
+            if not effects:
+                await asyncio.to_thread(time.sleep, 0.3)
+                raise ConnectionError
+            await durable(tool(search)).ainvoke({"query": "cake"})
+            done.set()
+
+        async def waiting():
+            if effects:
+                await done.wait()
+            await durable(tool(search)).ainvoke({"query": "tea"})
+            await current_execution().receive("approval")
+
+        done = asyncio.Event()
+        await asyncio.gather(failing(), waiting())
+
+    assert jobs.start(replayed(graph_of(look_up))) == "retry"
+    jobs.send("approval", None)
+    jobs.finish()
+    assert effects == ["tea", "cake"]
 
 
 def test_a_tool_does_not_run_again_with_arguments_that_a_middleware_changes(
