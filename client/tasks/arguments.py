@@ -118,7 +118,7 @@ class Parameters:
             sent = self.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             unknown = () if self._others else sorted(kwargs.keys() - self._named.keys())
-            hint = "".join(map(_option_hint, unknown))
+            hint = "".join(_option_hint(name) or self._spelling_hint(name) for name in unknown)
             raise TypeError(f"{self._task}: {error}{hint}") from None
         others = sent.pop(self._others_name, {})
         for name in others.keys() & START_OPTIONS:
@@ -129,6 +129,10 @@ class Parameters:
                 f"{START_OPTIONS[name]}, or give the function a parameter of that name"
             )
         return {**sent, **others}
+
+    def _spelling_hint(self, name: str) -> str:
+        meant = suggestion(name, self._named)
+        return meant and f"; {name!r} is not a parameter{meant}"
 
     def encode(
         self,

@@ -299,8 +299,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         for unique in options.keys() & {"idempotency_key", "request_id"}:
             raise TypeError(
-                f"{self.name}: submit_many would give every job the same {unique}; use "
-                "client.create_many with NewJob(payload=task.envelope(...), idempotency_key=...)"
+                f"{self.name}: all of these jobs would get the same {unique}; enqueue them one by "
+                "one, or use client.create_many with NewJob(payload=task.envelope(...), "
+                "idempotency_key=...)"
             )
         jobs = []
         for index, call in enumerate(calls):

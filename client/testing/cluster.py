@@ -329,8 +329,8 @@ class VirtualCluster:
         Without arguments, this runs what can run now. Work that takes longer continues when more
         time passes. Raises ValueError for a negative duration.
         """
-        length = (by or timedelta()) + timedelta(
-            days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds
+        length = total_duration(
+            by, days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds
         )
         if length < timedelta():
             raise ValueError(f"cannot advance by a negative duration: {length}")
@@ -413,3 +413,8 @@ def describe_unfinished(executions: list[Execution], now_ms: int, within: timede
     if len(executions) > _SHOWN:
         lines.append(f"  and {len(executions) - _SHOWN} more")
     return "\n".join(lines)
+
+
+def total_duration(by: timedelta | None, **length: float) -> timedelta:
+    """Add up the arguments of `advance`. Raises TypeError for a number without a unit."""
+    return (either("advance", by or None, None) or timedelta()) + timedelta(**length)

@@ -16,7 +16,13 @@ from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.handlers.context import WorkerAccess
 from timeball.client.testing import enqueued as calls
 from timeball.client.testing.catalog import Catalog, Tasks, as_task
-from timeball.client.testing.cluster import DAY, Instant, NotIdle, describe_unfinished
+from timeball.client.testing.cluster import (
+    DAY,
+    Instant,
+    NotIdle,
+    describe_unfinished,
+    total_duration,
+)
 from timeball.client.testing.enqueued import Enqueued
 from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
@@ -228,11 +234,11 @@ class RecordingCluster:
 
     def advance(self, by: timedelta | None = None, **length: float) -> None:
         """Move the clock, and run each job at its due time: ``advance(hours=1)``."""
-        run_sync(self._advance((by or timedelta()) + timedelta(**length), blocking=True))
+        run_sync(self._advance(total_duration(by, **length), blocking=True))
 
     async def aadvance(self, by: timedelta | None = None, **length: float) -> None:
         """Like `advance`. Async tasks run in the caller's event loop."""
-        await self._advance((by or timedelta()) + timedelta(**length), blocking=False)
+        await self._advance(total_duration(by, **length), blocking=False)
 
     def run_until_idle(self, *, within: timedelta = DAY) -> None:
         """Run all jobs, including delayed ones and retries, and move the clock as needed.

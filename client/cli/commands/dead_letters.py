@@ -11,6 +11,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import last_error
+from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import combined, flag, option, option_group, yes_option
 from timeball.client.cli.options.types import FORMS, PAST_TIME
 from timeball.client.compatibility.older_servers import lacks_route
@@ -199,8 +200,12 @@ def _change_matches(
             "select dead letters in exactly one way: execution ids, filters such as --queue, or "
             "--all"
         )
+    warn_of_short_tasks(cli, [filters.get("task")])
     if not yes:
         total = cli.call(lambda client: _count(client, filters))
+        if total == 0:
+            cli.show({done: 0}, lambda _: f"0 {done}")
+            return True
         if limit is not None and (total is None or limit < total):
             what = f"the newest {limit} dead letters" + ("" if total is None else f" of {total}")
         else:

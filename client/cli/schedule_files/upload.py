@@ -5,8 +5,10 @@ A file may need many requests. All are first sent as a dry run, so that a bad li
 
 from __future__ import annotations
 
+import functools
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Literal, NamedTuple
 
 import click
@@ -17,8 +19,10 @@ from timeball.client import messages
 from timeball.client.api.base import paginate
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
+from timeball.client.definitions.headers import is_call
 from timeball.client.errors import TimeballError, from_problem
 from timeball.client.messages import JobPut
+from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
 _MAX_SHOWN = 20
@@ -90,8 +94,32 @@ class Upload:
             progress("checked", done, len(self._declarations))
         if problems:
             raise InvalidFile(problems)
+        with suppress(TimeballError):  # an older cluster, or a key that may not read
+            await self._warn_of_misspelled_tasks()
         async for _ in self._prune(dry_run=True):
             pass
+
+    async def _warn_of_misspelled_tasks(self) -> None:
+        """A task that resembles no declared one is not suspicious: its worker may come later."""
+        calls = [each for each in self._declarations if is_call(each.job.payload)]
+        if not calls:
+            return
+        queues: dict[str, list[str]] = {}
+        async for view in self._client.tasks(page_size=_BATCH_JOBS):
+            queues.setdefault(view.name, []).append(view.queue)
+
+        @functools.cache
+        def hint(task: str, queue: str) -> str:
+            if task in queues:
+                return "" if queue in queues[task] else f", only in {queues[task][0]!r}"
+            full = [name for name in queues if name.endswith(f".{task}")]
+            return f" (did you mean {full[0]!r}?)" if full else suggestion(task, queues)
+
+        for declared in calls:
+            task, queue = declared.job.payload["task"], declared.job.queue
+            if meant := hint(task, queue):
+                problem = f"no worker has declared task {task!r} in queue {queue!r}{meant}"
+                self.warnings.append(f"{declared.locate('')}: {problem}")
 
     async def apply(self, progress: Progress) -> None:
         """Make the changes that `check` found, unless one of the jobs has changed since."""

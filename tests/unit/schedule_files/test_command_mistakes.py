@@ -37,6 +37,27 @@ def test_misspelled_limit_or_key_names_the_likely_one(cluster):
     assert "did you mean" not in run("limits pause tenant --key acme")
 
 
+def test_schedule_file_names_the_likely_task_or_queue(cluster, schedule):
+    app = App("shop", queue="mail")
+    app.task(name="shop.report")(lambda: None)
+    with cluster.working(lambda client: Worker(client, tasks=app)):
+        cluster.advance(seconds=1)
+
+    def warnings(task, queue="mail"):
+        text = f'owner = "o"\n[schedules.a]\nevery = "1h"\ntask = "{task}"\nqueue = "{queue}"'
+        return schedule("apply s.toml --dry-run", text).stderr
+
+    assert "did you mean 'shop.report'?" in warnings("shop.reprot")
+    assert "did you mean 'shop.report'?" in warnings("report")
+    assert "in queue 'default', only in 'mail'" in warnings("shop.report", "default")
+    assert warnings("shop.report") == warnings("billing.new_task") == ""
+
+
+def test_replay_of_no_dead_letters_asks_nothing_and_names_the_likely_task(cluster):
+    cluster.client().create(payload={"task": "shop.charge", "args": {}})
+    assert "Use shop.charge" in run("dead replay --task charge")
+
+
 @pytest.mark.parametrize(("declared", "warns"), [(["mails"], True), (["mails", "mail"], False)])
 async def test_worker_warns_of_a_misspelled_declared_queue(caplog, declared, warns):
     app = App("shop", queue="mail")

@@ -82,6 +82,7 @@ def test_task_can_be_submitted_with_the_sync_client(kit) -> None:
     [
         ((), {}, TypeError, "send: missing a required argument: 'to'"),
         (("ann",), {"subject": "hi"}, TypeError, "unexpected keyword argument 'subject'"),
+        ((), {"too": "ann"}, TypeError, "'too' is not a parameter"),
         (("ann", 1, 2), {}, TypeError, "too many positional"),
         ((5,), {}, InvalidRequest, "send.to: expected a string, got 5"),
         (("ann",), {"copies": True}, InvalidRequest, "send.copies: expected an integer, got a"),

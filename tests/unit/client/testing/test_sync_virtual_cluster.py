@@ -114,3 +114,8 @@ def test_sync_virtual_cluster_streams_events(client) -> None:
     assert [each.type for each in client.events(after="oldest", follow=False)] == [
         "execution.created"
     ]
+
+
+def test_advance_by_a_number_asks_for_a_unit(cluster):
+    with pytest.raises(TypeError, match=r"timedelta\(seconds=60\)"):
+        cluster.advance(60)

@@ -75,6 +75,13 @@ def test_path_parameters_are_percent_decoded() -> None:
         ROUTER.find("GET", "/v1/jobs/%ff")
 
 
+@pytest.mark.parametrize("prefix", ["/ui", "/v1"])
+async def test_url_with_a_path_is_not_taken_for_an_older_node(api, prefix) -> None:
+    reply = await api.request("POST", f"{prefix}/v1/jobs", {})
+    assert reply.status == 404
+    assert reply.body["detail"].startswith(f"a node's URL has no path: remove {prefix} ")
+
+
 @pytest.mark.parametrize("path", ["/", "", "/v1/jobs/", "/v1/jobs/1/2/3", "/v2/jobs", "/" * 5000])
 def test_unknown_path_raises_not_found(path: str) -> None:
     with pytest.raises(NotFound):
