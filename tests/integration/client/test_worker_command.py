@@ -5,7 +5,6 @@ import json
 import os
 import re
 import signal
-import sys
 import time
 import urllib.request
 from collections import Counter
@@ -72,7 +71,6 @@ async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(proje
     assert "Traceback" not in dev.output
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a signal at the parent's death")
 async def test_nodes_and_worker_stop_when_dev_is_killed(project):
     base = free_dev_port()
     dev = await project.run(f"dev tasks --base-port {base}")
