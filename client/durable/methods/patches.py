@@ -167,6 +167,9 @@ class Patches:
 
     def warn_of_unreached(self) -> None:
         """Call this when the run has replayed all that it is going to."""
+        lost = (x for _, x in reversed(self._unmade or ()) if x not in self._time_limits.made)
+        if self._doubted and (call := next(lost, "")):  # another branch's call was given as reason
+            self._reasons.setdefault(call, min(self._doubted))
         for call, name in list(self._reasons.items()):
             if call not in self._time_limits.made:
                 self._context.warn(
