@@ -66,7 +66,9 @@ class Binding:
 
 
 def hashes_of_value(value: object) -> Hashes:
-    """Hash the content of a container or a record."""
+    """Hash the content of a container, or the public fields of a record."""
+    if not isinstance(value, dict) and _is_record(value):
+        value = _public(fields_of_record(value) or {})
     return Hashes(hash_of("", [value]), exact_hash_of([value]))
 
 
@@ -115,5 +117,9 @@ def _is_alike(one: object, other: object) -> bool:
 
 
 def _hashes_of_attributes(value: object) -> Hashes:
-    attributes = getattr(value, "__dict__", {})
-    return hashes_of_value({name: each for name, each in attributes.items() if name[:1] != "_"})
+    return hashes_of_value(_public(getattr(value, "__dict__", {})))
+
+
+def _public(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """The others hold an object's caches and the like."""
+    return {name: each for name, each in fields.items() if name[:1] != "_"}

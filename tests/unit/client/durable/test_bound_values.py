@@ -70,6 +70,10 @@ async def test_a_nested_def_with_other_variables_keeps_the_key_with_a_warning(ca
 @dataclass
 class Order:
     total: float = 0.0
+    _reads: int = 0
+
+    async def read(self) -> None:
+        self._reads += 1
 
     async def price(self) -> None:
         self.total = 4.5
@@ -104,9 +108,10 @@ async def test_a_change_that_a_replay_would_lack_is_warned_of(changed):
     assert warning.startswith(f"{changed} of checkpoint 'step' has changed")
 
 
-async def test_a_change_that_is_returned_or_unchecked_or_made_by_a_branch_is_no_mistake():
+async def test_a_change_that_is_returned_private_unchecked_or_made_by_a_branch_is_no_mistake():
     async def body(run):
         await run.checkpoint("returned", priced, Order())
+        await run.checkpoint("private", Order().read)
         with run.unchecked():
             await run.checkpoint("unchecked", Order.price, Order())
         order = Order()
