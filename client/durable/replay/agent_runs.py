@@ -107,9 +107,10 @@ class AgentRuns:
         if self._last_alone is None or UNCHECKED.get() or self._context.cleaning_up:
             return
         receive, tick = self._last_alone
-        is_beside = any(began < tick for began in _start_ticks(run.work or run.branch))
+        ticks = _start_ticks(run.work or run.branch)
+        is_beside = any(began < tick for began in ticks) and self._was_alone(receive, run)
         is_new = f"{name}/prompt" not in self._table.stored or self._is_newer(name, receive)
-        if is_beside and is_new and receive in self._table.stored:  # else it has lost a `first`
+        if is_beside and is_new:
             self._context.start_durable().fail(_beside(receive, name))
 
     def finish(self, name: str) -> None:
@@ -153,13 +154,24 @@ class AgentRuns:
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:
                     raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
-            place = place_of(self._table.stored[name])
-            was_alone = place.is_alone if place.previous else earlier_every is not None
-            if was_alone:
+            if place_of(self._table.stored[name]).is_alone or earlier_every is not None:
                 self._last_alone = name, next(TICKS)
             for key, run in self._recent.copy().items():
                 if run.is_checked and key not in earlier_own and self._is_newer(key, name):
-                    self._check_run(key, run, name, branch, was_alone)
+                    self._check_run(key, run, name, branch, self._was_alone(name, run))
+
+    def _was_alone(self, receive: str, run: _Run) -> bool:
+        """Whether a receive was stored without any branch like that of this run beside it."""
+        if (stored := self._table.stored.get(receive)) is None:  # it has lost a `first`
+            return False
+        is_here, place = isinstance(run.branch, asyncio.Task) and not run.work, place_of(stored)
+        if not place.previous:  # earlier releases have looked only at asyncio tasks
+            return is_here and receive in self._facts and self._facts[receive][1] is not None
+        # The threads that an async handler starts outside a pool are not recorded.
+        is_seen = (
+            run.work or self._context in HANDLER_THREADS or run.thread is threading.current_thread()
+        )
+        return place.is_alone and bool(is_seen)
 
     def _check_run(
         self, name: str, run: _Run, receive: str, branch: object, was_alone: bool

@@ -187,7 +187,7 @@ RULES = (
     Mutant(
         "approval-follows-an-unawaited-agent",
         "A receive that was stored alone is refused after a newer agent in any branch.",
-        "client/durable/replay/agent_runs.py::AgentRuns._note_receive",
+        "client/durable/replay/agent_runs.py::AgentRuns._was_alone",
         "place.is_alone",
         "False",
         ["test_an_added_agent_that_ends_unawaited_does_not_get_the_approval"],
