@@ -10,13 +10,14 @@ from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import job_segment, segment
+from timeball.client.api.base import job_segment, log_warnings, segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.compatibility import older_servers
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
+from timeball.client.messages.warnings import warnings_for
 from timeball.client.runtime.mistakes import report_to_test
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
 from timeball.client.transport.http import AsyncTransport
@@ -199,11 +200,12 @@ class TimetableCalls(JobCalls):
         `NotFound`, `Conflict`, `Overloaded`, or `InvalidRequest` if the range is not in the past or
         has too many occurrences.
         """
-        body = encode_request(
-            messages.BackfillRequest(instant(start, "start"), instant(until, "until"))
-        )
+        request = messages.BackfillRequest(instant(start, "start"), instant(until, "until"))
+        body = encode_request(request)
         path = f"/v1/jobs/{job_segment(job_id)}/backfill"
-        return await self._call(HttpCall("POST", path, messages.JobBackfilled, body))
+        filled = await self._call(HttpCall("POST", path, messages.JobBackfilled, body))
+        log_warnings([one for one in filled.warnings if one not in warnings_for(request)])
+        return filled
 
     @facts.reads()
     async def explain_job(

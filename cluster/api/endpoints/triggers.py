@@ -44,12 +44,13 @@ from timeball.cluster.api.views.jobs import render_policy, render_settings
 from timeball.cluster.api.writes.admin import Write
 from timeball.cluster.history.letter_records import read_archived
 from timeball.cluster.history.lookups import find_execution, find_job, not_found
+from timeball.cluster.history.past_runs import past_runs
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.timetables import OVERLAP
-from timeball.cluster.state.model.records import Job, JobState
+from timeball.cluster.state.model.records import ExecutionState, Job, JobState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
@@ -69,6 +70,14 @@ MAX_BACKFILL = 1_000
 BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
+_STAY_SKIPPED = (
+    "were skipped and will not run, because each already has a skipped execution."
+    " Find them with `timeball job explain`, and enqueue their work as one-time jobs"
+)
+_MAY_HAVE_RUN = (
+    "may have run before, and their executions are no longer in the history."
+    " Cancel the new executions if those times must not run twice"
+)
 _SKIPPED_BY_OVERLAP = f"skipped:{OVERLAP}"
 _STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = api_names(
     TriggerStatus, messages.TriggerStatusName
@@ -167,7 +176,7 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
         job_id=str(job_id),
         created=_execution_ids(job_id, filled.created),
         existing=_execution_ids(job_id, filled.existing),
-        warnings=warnings_for(body),
+        warnings=[*warnings_for(body), *write.context.splitlines()],
     )
 
 
@@ -178,21 +187,39 @@ async def _backfill(
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
         call.require_limits_of(job)
-        nominals = _nominal_times(job, start_ms, until_ms, call.request)
-        version, archived = job.version, await _only_archived(call, job.id, nominals)
-        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in archived]
+        version, nominals = job.version, _nominal_times(job, start_ms, until_ms, call.request)
+        forgotten, write.context = await _look_up(call, job, nominals)
+        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in forgotten]
         filled = await write.propose(operations.BackfillJob(job.id, version, rest))
         if filled.status is not ChangeStatus.OTHER_VERSION:
-            return replace(filled, existing=sorted([*filled.existing, *archived]))
+            return replace(filled, existing=sorted([*filled.existing, *forgotten]))
     detail = f"job {job.id} was changed during each of {BACKFILL_TRIES} attempts: retry later"
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
 
-async def _only_archived(call: ApiCall, job_id: int, nominals: list[int]) -> set[int]:
-    """Return the times whose executions have left memory, so that the state would repeat them."""
-    pairs = read_archived(call, [(job_id, nominal_ms) for nominal_ms in nominals])
-    found = {archived.execution.nominal_ms async for _, archived in pairs if archived is not None}
-    return {one for one in found if call.services.state.execution(job_id, one) is None}
+async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[int], str]:
+    """Return the times that the state has forgotten and would repeat, and lines of warnings."""
+    pairs = read_archived(call, [(job.id, nominal_ms) for nominal_ms in nominals])
+    found = {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
+    forgotten = set()
+    for nominal_ms in nominals:
+        if (execution := call.services.state.execution(job.id, nominal_ms)) is not None:
+            found[nominal_ms] = execution
+        elif nominal_ms in found:
+            forgotten.add(nominal_ms)
+    ran, possible = past_runs(job, [one for one in nominals if one not in found])
+    skipped = [
+        nominal_ms
+        for nominal_ms, one in found.items()
+        if one.state is ExecutionState.SKIPPED and not one.token
+    ]
+    warnings = [
+        f"{len(times):,} of the times from {render_timestamp(min(times))} to"
+        f" {render_timestamp(max(times))} {problem}"
+        for times, problem in ((skipped, _STAY_SKIPPED), (possible, _MAY_HAVE_RUN))
+        if times
+    ]
+    return forgotten | ran, "\n".join(warnings)
 
 
 def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:

@@ -74,8 +74,13 @@ export function backfillDialog(job) {
   async function submit({ start, until }) {
     const range = { start: fromInput(start), until: fromInput(until) };
     /** @type {Api.JobBackfilled} */
-    const { created, existing } = await send("POST", path`v1/jobs/${job.job_id}/backfill`, range);
-    return `Started ${plural(created.length, "run")}.${existing.length ? ` ${existing.length} already existed.` : ""}`;
+    const { created, existing, warnings } = await send(
+      "POST",
+      path`v1/jobs/${job.job_id}/backfill`,
+      range,
+    );
+    const started = `Started ${plural(created.length, "run")}.${existing.length ? ` ${existing.length} already existed.` : ""}`;
+    return [started, ...(warnings ?? [])].join(" ");
   }
   const attributes = { type: "datetime-local", step: 1, required: true };
   return formDialog(

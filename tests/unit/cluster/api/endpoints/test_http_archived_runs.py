@@ -1,10 +1,15 @@
 """The runs of a recurring job, once retention has removed them from memory."""
 
+import asyncio
+
+import pytest
+
 from support.archive.history_nodes import history_nodes  # noqa: F401
 from support.raft_harness import virtual
 from timeball.client import Cron, Every, Failure, Retry
 
 DAY_MS = 86_400_000
+NO_ARCHIVE = "enabled = false"
 
 
 async def nightly(client, **options):
@@ -35,6 +40,59 @@ async def test_backfill_does_not_repeat_runs_that_only_the_archive_has(history_n
     await nodes.finish(2)
     again = await client.backfill_job(job_id, start=now_ms - 3 * DAY_MS, until=now_ms)
     assert (len(again.created), again.existing) == (1, first.created)
+
+
+async def ran_around_two_gaps(nodes):
+    """Run a job at seconds 0, 3, 4, 7 and 8. The overlap rule skips 1 and 2, a pause 5 and 6."""
+    client = await nodes.ready()
+    start_ms = nodes.true_ms() + 1_000
+    every = Every(1_000, anchor=start_ms, overlap="skip")
+    job_id = (await client.put_job("often", queue="mail", schedule=every)).job_id
+    await asyncio.sleep(3.5)
+    for _ in range(3):
+        await nodes.finish()
+    await client.pause_job(job_id)
+    await asyncio.sleep(2.5)
+    await client.resume_job(job_id)
+    for _ in range(2):
+        await nodes.finish()
+    await client.pause_job(job_id)
+    return client, job_id, start_ms
+
+
+def seconds(execution_ids, start_ms):
+    return [(int(one.partition("-")[2]) - start_ms) / 1_000 for one in execution_ids]
+
+
+@pytest.mark.parametrize(
+    ("keep", "archive", "skipped"),
+    [(20, "", [1, 2]), (0, "", [1, 2]), (0, NO_ARCHIVE, []), (3, NO_ARCHIVE, [])],
+)
+@virtual
+async def test_backfill_repeats_no_run_and_warns_of_skipped_executions(
+    history_nodes,  # noqa: F811
+    caplog,
+    keep,
+    archive,
+    skipped,
+):
+    nodes = history_nodes(keep=keep, archive=archive)
+    client, job_id, start_ms = await ran_around_two_gaps(nodes)
+    filled = await client.backfill_job(job_id, start=start_ms, until=start_ms + 8_000)
+    assert seconds(filled.existing, start_ms) == [0, *skipped, 3, 4, 7, 8]
+    assert seconds(filled.created, start_ms) == ([5, 6] if skipped else [1, 2, 5, 6])
+    assert [one[:14] for one in filled.warnings] == (["2 of the times"] if skipped else [])
+    assert ("were skipped and will not run" in caplog.text) == bool(skipped)
+
+
+@virtual
+async def test_backfill_warns_if_an_edit_hides_which_times_have_run(history_nodes):  # noqa: F811
+    nodes = history_nodes(keep=0, archive=NO_ARCHIVE)
+    client, job_id, start_ms = await ran_around_two_gaps(nodes)
+    await client.update_job(job_id, schedule=Every(500, anchor=start_ms))
+    filled = await client.backfill_job(job_id, start=start_ms + 3_100, until=start_ms + 3_900)
+    assert seconds(filled.created, start_ms) == [3.5]
+    assert "may have run before" in filled.warnings[0]
 
 
 @virtual
