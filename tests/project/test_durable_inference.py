@@ -20,7 +20,7 @@ PRIVATE = re.compile(r"_[a-z]\w*")
 ALLOWED_PRIVATE = {
     "methods/transactions/call.py": {"_has_store"},
     "methods/job_waits.py": {"_result_type"},
-    "record/calls.py": {"_args", "_kwargs", "_decode"},
+    "record/calls.py": {"_decode"},
     "record/error_copies.py": {"_content"},  # of an HTTP response; the others are Timeball's own
     "record/handles.py": {"_app"},
 }

@@ -158,7 +158,7 @@ class ValueCall(DurableCall):
                 f"checkpoint({name!r}, function, *args) instead of calling the function"
             )
         self._function, self._args, self._kwargs = function, args, kwargs
-        self._binding = Binding(function, args, kwargs)
+        self.binding = Binding(function, args, kwargs)
         find_type = whole_return_type if kwargs.get("stream") is True else return_type
         self._type = _checked(find_type, function, f"checkpoint {name!r}")
 
@@ -191,7 +191,7 @@ class ValueCall(DurableCall):
 
     def _watch_data(self, with_shared: bool) -> Callable[[object], None]:
         """Return what to call with the function's value. Only that value reaches a replay."""
-        data = self._binding.data(with_shared) if self.call_hash else {}
+        data = self.binding.data(with_shared) if self.call_hash else {}
         before = {name: hashes_of_value(each) for name, each in data.items()}
 
         def warn_of_changes(value: object) -> None:
@@ -235,10 +235,10 @@ class ValueCall(DurableCall):
             raise self.mismatch(f"its value is not of the function's type ({error})") from None
 
     def may_repeat(self, failed: DurableCall) -> bool:
-        if not (isinstance(failed, ValueCall) and self._binding.is_same_call(failed._binding)):
+        if not (isinstance(failed, ValueCall) and self.binding.is_same_call(failed.binding)):
             return False
         run = current_execution(required=False)
-        if run and self.call_hash and self._binding.has_other_variables(failed._binding):
+        if run and self.call_hash and self.binding.has_other_variables(failed.binding):
             run.warn(
                 f"checkpoint {self.given_name!r} has raised, and its next call counts as a retry "
                 "with the same checkpoint_key, although the function's closure has other values. "

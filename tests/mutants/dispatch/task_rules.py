@@ -155,7 +155,7 @@ RULES = (
         "enqueue-loses-renamed-steps",
         "`outputs_of` finds the steps of a task under all its names.",
         "client/workflows/steps.py::select",
-        "_renamed.get(wanted.task, {wanted.task})",
+        "_base_names_like(wanted.task)",
         "{wanted.task}",
         ["test_a_pending_workflow_survives_the_renaming_of_its_tasks"],
     ),
