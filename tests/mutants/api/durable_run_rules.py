@@ -16,7 +16,7 @@ RULES = (
         "client/durable/methods/receive_order.py::ReceiveOrder.check_stored",
         "if self._furthest[0] > index and",
         "if False and",
-        ["test_an_approval_does_not_go_to_another_question"],
+        ["test_a_step_that_stays_before_a_receive_does_not_hide_a_replaced_one"],
     ),
     Mutant(
         "new-call-acts-on-earlier-message",

@@ -348,12 +348,14 @@ def test_an_unchecked_agent_may_be_added_in_the_background(jobs, model, has_begu
 def test_an_agent_that_is_moved_before_a_receive_does_not_get_its_approval(jobs, model):
     async def ask():
         run, agent = current_execution(), pydantic_ai(model.url, name="find")
+        other = asyncio.create_task(run.receive("other"))
         if is_deployed:
             await asyncio.gather(agent())
         await run.receive("start")
         if not is_deployed:
             await asyncio.gather(agent())
         await run.receive("approval")
+        await other
 
     is_deployed = False
     model.script += [Say()]

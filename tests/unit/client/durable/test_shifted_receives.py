@@ -127,6 +127,11 @@ async def test_a_receive_that_may_have_been_added_causes_a_warning(form, old, ne
     assert sum("subject in the message's name" in each for each in program.warnings) == 1
 
 
+async def test_a_step_that_stays_before_a_receive_does_not_hide_a_replaced_one():
+    with pytest.raises(TaskFailed, match="followed 'draft a', but now follows 'draft b'"):
+        await Program(["draft a", "notify", "?"]).deploy(["draft b", "notify", "?"], 0)
+
+
 async def test_one_name_on_two_lines_causes_a_warning():
     async def body(run):
         await run.receive("approval")
