@@ -1,4 +1,4 @@
-"""Keeps a replay from going on as if an error had never happened, after the task has reacted to it.
+"""Warns of a replay that goes on as if an error had never happened, after the task reacted to it.
 
 An error from outside the durable calls is not stored, and may not happen again:
 
@@ -9,13 +9,13 @@ An error from outside the durable calls is not stored, and may not happen again:
         await run.checkpoint("refund", …)
         raise
 
-So such a call is marked. While it is the task's latest stored call, a replay must reach it before
+So such a call is marked. While it is the task's latest stored call, a replay should reach it before
 it does anything new. A later stored call shows that the task has gone on, and the mark is ignored.
+The replay is not refused, because it is right to go on after a call that only sends an alert.
 """
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Callable, Collection
 
@@ -61,18 +61,15 @@ class HandledErrors:
             self._table.add_value_fact(_mark_of(call.name), call.name)
 
     def check(self) -> None:
-        """Fail if the task is about to do something new, or to end, without the marked call."""
+        """Warn if the task is about to do something new, or to end, without the marked call."""
         if (name := self._to_reach) is None or name in self._made or self._context.cleaning_up:
             return
-        self._decision.fail(
-            CheckpointMismatch(
-                f"checkpoint {name!r} ran while the task handled an error from outside its "
-                "checkpoints, and may have undone earlier steps. This run would go on without "
-                "that error. Put the code that raised it into a checkpoint, or make the call "
-                "inside `with run.unchecked():` if it undoes nothing. Once the effects are "
-                f"repaired, this lets the job go on: timeball dead replay "
-                f"{self._context.execution_id} --from-checkpoint {shlex.quote(name)}"
-            )
+        self._to_reach = None
+        self._context.warn(
+            f"checkpoint {name!r} ran while the task handled an error from outside its "
+            "checkpoints, and may have undone earlier steps. This run goes on without that error. "
+            "Put the code that raised it into a checkpoint, or make the call inside "
+            "`with run.unchecked():` if it undoes nothing"
         )
 
 

@@ -5,8 +5,8 @@ from contextlib import nullcontext
 import pytest
 
 from support.tasks.durable import double
-from support.tasks.replays import HOUR, result_of, started
-from timeball.client import Retry, Snooze, TaskFailed, current_execution, task
+from support.tasks.replays import HOUR, started
+from timeball.client import Retry, Snooze, current_execution, task
 
 
 class Shop:
@@ -19,6 +19,12 @@ class Shop:
 
     def step(self, run, name):
         return run.checkpoint(name, self.effects.append, name)
+
+
+async def warnings_of(body):
+    async with started(body) as execution:
+        await execution.result()
+        return (await execution.view()).warnings
 
 
 def saga(shop, form):
@@ -54,18 +60,9 @@ def saga(shop, form):
 
 
 @pytest.mark.parametrize("form", ["except", "finally", "child", "enqueue", "return", "plain"])
-async def test_a_retry_does_not_ship_an_order_that_was_refunded(form):
-    with pytest.raises(TaskFailed, match="'refund' ran while the task handled an error"):
-        await result_of(saga(shop := Shop(), form))
-    assert "ship" not in shop.effects
-
-
-async def test_an_operator_lets_the_job_go_on():
-    async with started(saga(shop := Shop(), "except")) as execution:
-        await execution.cluster.run_until_idle()
-        await execution.client.replay([execution.job.id], from_checkpoint="refund")
-        await execution.result()
-    assert shop.effects == ["charge", "refund", "ship"]
+async def test_a_retry_that_goes_on_after_a_refund_is_warned_of(form):
+    warnings = await warnings_of(saga(Shop(), form))
+    assert any("'refund' ran while the task handled an error" in each for each in warnings)
 
 
 @pytest.mark.parametrize("then", ["unchecked", "snooze", "sleep"])
@@ -85,7 +82,7 @@ async def test_a_task_that_means_to_try_again_goes_on(then):
             raise
         await shop.step(run, "ship")
 
-    await result_of(body)
+    assert not any("handled an error" in each for each in await warnings_of(body))
     assert shop.effects == ["alert", "ship"]
 
 
@@ -101,5 +98,5 @@ async def test_a_deploy_may_add_a_step_before_a_reaction_to_a_stored_error():
             await shop.step(run, "refund")
             await run.call("notify", double.step(1))
 
-    await result_of(body)
+    assert not any("handled an error" in each for each in await warnings_of(body))
     assert shop.effects == ["refund", "audit"]
