@@ -54,10 +54,14 @@ def capacity_refusal_of_all(
     count: int,
     queues: Collection[str],
     requirements: Collection[tuple[str, tuple[str, ...]]],
+    added_in: str = "",
 ) -> WorkflowResult | None:
-    """Like `capacity_refusal`, for jobs and steps that are accepted as a whole."""
+    """Like `capacity_refusal`, for jobs and steps that are accepted as a whole.
+
+    `added_in` is the queue of the job that adds them, which takes them even while it drains.
+    """
     for queue in sorted(queues):
-        if is_draining(store, queue):
+        if queue != added_in and is_draining(store, queue):
             return WorkflowResult(ChangeStatus.DRAINING, 0, queue)
     if not has_room(store, count):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)

@@ -152,3 +152,4 @@ KEY_HOLDERS_FIRST: Final = 17  # a run that holds its concurrency key leads its 
 DEBOUNCED_RUN_NOW: Final = 17  # it ends a backoff, even before the time to which the job was moved
 KEY_RIGHTS: Final = 17  # the overdraft lets no `hold_key` job pass; a lost right is checked
 BOUNDED_AUDIT_LOG: Final = 17  # its summaries count only up to its part of the budget
+DRAINING_FOLLOW_UPS: Final = 17  # a draining queue takes the follow-ups of its own jobs

@@ -50,7 +50,9 @@ def succeed_with_follow_ups(
     if refusal is None and graph is not None and step is not None:
         refusal = _refusal_of_growth(step[0], graph)
     # A step that ends begins to count toward `max_pending`.
-    refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
+    refusal = refusal or _refusal_of_cluster(
+        store, execution, operation.jobs, graph, int(step is not None)
+    )
     if refusal is None and of_result is not ItemResult.ACCEPTED:
         refusal = WorkflowResult(ChangeStatus.NO_MEMORY)
     if refusal is not None and refusal.status in (ChangeStatus.FULL, ChangeStatus.NO_MEMORY):
@@ -146,7 +148,7 @@ def _demand(new_jobs: Sequence[NewJob], graph: Graph | None) -> dict[str, Usage]
 
 
 def _refusal_of_cluster(
-    store: Store, new_jobs: Sequence[NewJob], graph: Graph | None, extra: int
+    store: Store, execution: Execution, new_jobs: Sequence[NewJob], graph: Graph | None, extra: int
 ) -> WorkflowResult | None:
     queues = {new.queue for new in new_jobs}
     requirements: set[tuple[str, tuple[str, ...]]] = set()
@@ -158,4 +160,5 @@ def _refusal_of_cluster(
         count += len(graph.steps)
         queues |= graph.queues
         requirements |= graph.requirements
-    return budget.capacity_refusal_of_all(store, count, queues, requirements)
+    own = execution.job.queue if store.level >= feature_levels.DRAINING_FOLLOW_UPS else ""
+    return budget.capacity_refusal_of_all(store, count, queues, requirements, own)

@@ -109,6 +109,14 @@ def test_one_rejected_follow_up_rejects_the_whole_completion(second, status):
     assert (hold[2] in driver.machine.leased, driver.machine.backlog) == (True, 0)
 
 
+def test_draining_queue_takes_the_follow_ups_of_its_own_jobs():
+    driver = Driver()
+    hold = leased_job(driver)
+    driver.apply(op.ConfigureQueue(JOB.queue, -1, QueueChange("draining")))
+    assert driver.apply(completion(hold, JOB, lines=["a"])) is ItemResult.ACCEPTED
+    assert driver.machine.backlog == 2
+
+
 def test_follow_ups_respect_max_pending():
     driver = Driver(max_pending=2)
     driver.create("a")
