@@ -156,11 +156,11 @@ RULES = (
     ),
     Mutant(
         "retry-goes-on-after-a-reaction-to-its-error",
-        "A replay does nothing new before a call that has reacted to an unstored error.",
+        "A replay that passes a call which has reacted to an unstored error causes a warning.",
         f"{CALL_RUNNER}._finish",
         "self.handled_errors.check()",
         "pass",
-        ["test_a_retry_does_not_ship_an_order_that_was_refunded"],
+        ["test_a_retry_that_goes_on_after_a_refund_is_warned_of"],
     ),
     Mutant(
         "replay-repeats-enqueue-of-renamed-task",
