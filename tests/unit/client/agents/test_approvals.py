@@ -188,7 +188,10 @@ def test_an_agent_may_first_begin_while_another_branch_lags(
             if not is_replay:
                 await (asyncio.to_thread(time.sleep, 0.1) if state == "retry" else begun.wait())
                 raise ConnectionError
-            await framework(model.url, name="find", tools=[search])()
+            try:
+                await framework(model.url, name="find", tools=[search])()
+            finally:
+                begun.set()  # a refused agent must fail the test, not hang it
 
         async def search() -> None:
             """Search."""
