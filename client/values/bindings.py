@@ -15,6 +15,8 @@ from typing import Any
 from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
 from timeball.client.values.record_defaults import fields_of_record
 
+_WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
+
 
 class Binding:
     """Refers to the values that the variables had when it was created."""
@@ -50,19 +52,22 @@ class Binding:
         is_one_def = self._function == other._function and not self._name.endswith("<lambda>")
         return not (is_one_def or _are_alike(self._variables, other._variables))
 
-    def data(self, with_shared: bool) -> dict[str, Any]:
+    def data(self, with_shared: Callable[[], bool]) -> dict[str, Any]:
         """Return the containers and records that the function could change, by name.
 
-        `with_shared` adds the records that it reaches through `self` or its closure.
+        If `with_shared` says so, they include the records of `self` and of its closure.
         """
-        shared = self._owner | self._variables if with_shared else {}
-        return {
+        data = {
             name: each
-            for name, each in (self._arguments | shared).items()
-            if (
+            for name, each in (self._arguments | self._owner | self._variables).items()
+            if type(each) not in _WITHOUT_DATA
+            and (
                 name in self._arguments if isinstance(each, list | set | dict) else _is_record(each)
             )
         }
+        if data.keys() <= self._arguments.keys() or with_shared():
+            return data
+        return {name: each for name, each in data.items() if name in self._arguments}
 
 
 def hashes_of_value(value: object) -> Hashes:
