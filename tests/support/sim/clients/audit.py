@@ -70,15 +70,20 @@ class AuditWorkload:
 
     async def _run(self) -> None:
         around = self.around
+        has_leftovers = False
         while around.true_ms() < around.ends_ms:
-            with contextlib.suppress(*TEMPORARY, NotFound):
+            try:
                 if self._level >= AUDIT_LOG:
                     await self._act()
+            except (*TEMPORARY, NotFound):
+                has_leftovers = True
             await asyncio.sleep(self.rng.uniform(0, 2 * MEAN_PAUSE_S))
-        while not around.honest:  # noqa: ASYNC110
+        while not (around.is_calm if has_leftovers else around.honest):  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         while self._level >= AUDIT_LOG:
             with contextlib.suppress(*TEMPORARY):
+                if has_leftovers:
+                    await self._cancel_leftovers()
                 await self._check()
                 break
             await asyncio.sleep(0.5)
@@ -94,6 +99,13 @@ class AuditWorkload:
         for _ in range(2):  # the second changes nothing
             await client.cancel(job.job_id)
             self._acknowledged.add(("cancelJob", job.job_id))
+
+    async def _cancel_leftovers(self) -> None:
+        """A call that has given up leaves a job, which would keep the cluster from its rest."""
+        waiting = self._client.executions(queue=AUDITED, state="scheduled", consistency="strong")
+        for job_id in [each.job_id async for each in waiting]:
+            await self._client.cancel(job_id)
+            self._acknowledged.add(("cancelJob", job_id))
 
     async def _check(self) -> None:
         warnings.filterwarnings("ignore", "the audit log was full", IncompleteHistoryWarning)
