@@ -136,6 +136,8 @@ class Services:
     """Allows one search for unused stored values at a time."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
+    backfill_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one backfill at a time, so that each finds the executions of those before it."""
     membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one change of the members or of the leader at a time."""
 

@@ -50,7 +50,7 @@ from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.timetables import OVERLAP
-from timeball.cluster.state.model.records import ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import (
@@ -168,7 +168,8 @@ async def backfill_job(call: ApiCall) -> messages.JobBackfilled:
     if until_ms > services.now_ms():
         raise InvalidRequest.at("until", "must not be in the future: a backfill covers the past")
     write = Write(call, Backfilled)
-    filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
+    async with services.backfill_lock:
+        filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
         raise change_error(Changed(filled.status), request, call.job(job_id))
@@ -188,25 +189,25 @@ async def _backfill(
         job = await call.find_job()
         call.require_limits_of(job)
         version, nominals = job.version, _nominal_times(job, start_ms, until_ms, call.request)
-        forgotten, write.context = await _look_up(call, job, nominals)
-        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in forgotten]
+        existing, write.context = await _look_up(call, job, nominals)
+        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in existing]
         filled = await write.propose(operations.BackfillJob(job.id, version, rest))
         if filled.status is not ChangeStatus.OTHER_VERSION:
-            return replace(filled, existing=sorted([*filled.existing, *forgotten]))
+            return replace(filled, existing=sorted([*filled.existing, *existing]))
     detail = f"job {job.id} was changed during each of {BACKFILL_TRIES} attempts: retry later"
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
 
 
 async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[int], str]:
-    """Return the times that the state has forgotten and would repeat, and lines of warnings."""
+    """Return the times that have had an execution, and lines of warnings.
+
+    An execution may end and leave memory during the read of the archive, or before the backfill is
+    applied. The state would then create it again, so those in memory count too.
+    """
+    found = _in_memory(call, job, nominals)
     pairs = read_archived(call, [(job.id, nominal_ms) for nominal_ms in nominals])
-    found = {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
-    forgotten = set()
-    for nominal_ms in nominals:
-        if (execution := call.services.state.execution(job.id, nominal_ms)) is not None:
-            found[nominal_ms] = execution
-        elif nominal_ms in found:
-            forgotten.add(nominal_ms)
+    found |= {one.execution.nominal_ms: one.execution async for _, one in pairs if one is not None}
+    found |= _in_memory(call, job, nominals)
     ran, possible = past_runs(job, [one for one in nominals if one not in found])
     skipped = [
         nominal_ms
@@ -219,7 +220,12 @@ async def _look_up(call: ApiCall, job: Job, nominals: list[int]) -> tuple[set[in
         for times, problem in ((skipped, _STAY_SKIPPED), (possible, _MAY_HAVE_RUN))
         if times
     ]
-    return forgotten | ran, "\n".join(warnings)
+    return found.keys() | ran, "\n".join(warnings)
+
+
+def _in_memory(call: ApiCall, job: Job, nominals: list[int]) -> dict[int, Execution]:
+    executions = (call.services.state.execution(job.id, nominal_ms) for nominal_ms in nominals)
+    return {one.nominal_ms: one for one in executions if one is not None}
 
 
 def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:

@@ -30,12 +30,22 @@ DAY_MS = 86_400_000
 
 
 class GatedLink(InlineLink):
-    """Changes wait while `gate` is closed, as on a disk that hangs."""
+    """Changes wait while `gate` is closed, as on a disk that hangs.
+
+    The replies to the next reads arrive late, by the times in `reply_delays_s`.
+    """
 
     def __init__(self):
         super().__init__()
         self.gate = asyncio.Event()
         self.gate.set()
+        self.reply_delays_s = []
+
+    async def read(self, command):
+        reply = await super().read(command)
+        if self.reply_delays_s:
+            await asyncio.sleep(self.reply_delays_s.pop(0))
+        return reply
 
     async def change(self, command):
         await self.gate.wait()

@@ -42,6 +42,28 @@ async def test_backfill_does_not_repeat_runs_that_only_the_archive_has(history_n
     assert (len(again.created), again.existing) == (1, first.created)
 
 
+@pytest.mark.parametrize("head_start_s", [0.1, -0.1])
+@virtual
+async def test_backfill_does_not_repeat_a_run_that_ends_meanwhile(history_nodes, head_start_s):  # noqa: F811
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    job_id, now_ms = await nightly(client), nodes.true_ms() - 1_000
+
+    async def backfill(after_s, reply_delays_s):
+        await asyncio.sleep(after_s)
+        nodes.links["a"].reply_delays_s += reply_delays_s
+        return await client.backfill_job(job_id, start=now_ms - DAY_MS, until=now_ms)
+
+    async def work():
+        await asyncio.sleep(0.4)
+        return await nodes.finish()
+
+    fast, slow, ran = await asyncio.gather(
+        backfill(0.2 - head_start_s, []), backfill(0.2, [0.5]), work()
+    )
+    assert fast.created + slow.created == fast.existing + slow.existing == ran
+
+
 async def ran_around_two_gaps(nodes):
     """Run a job at seconds 0, 3, 4, 7 and 8. The overlap rule skips 1 and 2, a pause 5 and 6."""
     client = await nodes.ready()
