@@ -175,8 +175,7 @@ class ValueCall(DurableCall):
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
         # Other branches may well assign the fields of `self` meanwhile.
-        data = self.binding.data(lambda: blocking or is_alone(current_branch(blocking)))
-        warn_of_changes = self._watch_data(data) if data and self.call_hash else None
+        warn_of_changes = self._watch_data(lambda: blocking or is_alone(current_branch(blocking)))
         with SessionWatch(self.given_name):
             if blocking:
                 value = call()
@@ -187,12 +186,12 @@ class ValueCall(DurableCall):
                 value = await run_in_thread(call, self.in_thread)
             if inspect.isawaitable(value):
                 value = wait_blocking(value) if blocking else await value
-        if warn_of_changes is not None:
-            warn_of_changes(value)
+        warn_of_changes(value)
         return self._encode(value)
 
-    def _watch_data(self, data: dict[str, Any]) -> Callable[[object], None]:
+    def _watch_data(self, with_shared: Callable[[], bool]) -> Callable[[object], None]:
         """Return what to call with the function's value. Only that value reaches a replay."""
+        data = self.binding.data(with_shared) if self.call_hash else {}
         before = {name: hashes_of_value(each) for name, each in data.items()}
 
         def warn_of_changes(value: object) -> None:

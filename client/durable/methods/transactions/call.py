@@ -114,7 +114,7 @@ class TransactionCall(ValueCall):
         row, self._is_committing = self._row(), False
         if (fields := await row.take(transaction, "open")) is None:
             self._raise_if_stopped()
-            warn_of_changes = self._watch_data(with_shared=False)
+            warn_of_changes = self._watch_data(with_shared=lambda: False)
             warn_of_changes(value := await self._call_function(transaction.connection))
             fields = self._encode(value)
             await check_room(self._context, self.name, fields["value"], self._has_store)
