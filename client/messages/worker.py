@@ -108,8 +108,8 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
 
     `other_apps` responds to `Prefer: apps`. It names the other apps that enqueued these jobs.
 
-    `start_within_ms` is set if some of these reserved or redelivered leases use a rate or a named
-    limit. Release those that have no slot this long after they have arrived and are due.
+    `start_within_ms` is set if some of these leases use a rate or a named limit. Release those
+    that have no slot this long after they have arrived and are due.
     """
 
     request_id: str

@@ -443,7 +443,7 @@ class Fetcher:
         paused = now_ms - due_ms > _CHECK_MS and due_ms - oldest.arrived_ms < 2 * MAX_BUFFER_MS
         if waited_ms < MAX_BUFFER_MS or draining or paused:
             self._schedule_check(_CHECK_MS)
-        elif self._prefetch is None:
+        elif not self._prefetch:  # also 0: an idle run may take back a slot that a claim was for
             slots.estimator.reset()
             self._cancel_claims()
             self.release_buffer()

@@ -92,8 +92,7 @@ class _PendingClaim(Deferred):
             leases, self._format, steps_by_job, self._services.now_ms, self._call, self._loads
         )
         counts, state = expiries(leases), self._services.state
-        may_wait = reserved or bool(counts)
-        within_ms = start_within_ms(state, self._claim.queue, leases) if may_wait else None
+        within_ms = start_within_ms(state, self._claim.queue, leases) if leases else None
         return HandlerResult(
             message=_Claimed(
                 self._request_id,

@@ -92,6 +92,14 @@ RULES = (
         ["test_long_jobs_after_short_ones_are_spread_over_all_workers_in_one_round"],
     ),
     Mutant(
+        "a-worker-without-prefetch-hoards",
+        "A worker that does not prefetch releases a job that finds its slot taken.",
+        f"{FETCHER}::Fetcher._check_buffer",
+        "elif not self._prefetch:",
+        "elif self._prefetch is None:",
+        ["test_a_job_that_was_claimed_for_the_slot_of_a_returning_run_does_not_time_out"],
+    ),
+    Mutant(
         "prefetch-without-permission",
         "A worker prefetches by default only if the cluster allows it.",
         f"{FETCHER}::Fetcher._allowed_prefetch",

@@ -292,3 +292,20 @@ async def test_its_wait_for_a_slot_is_not_stored_as_a_time_limit_of_the_task():
         await job.send_message("go", None)
         await cluster.advance(hours=1, minutes=1)
         assert await job.state() == "succeeded"
+
+
+async def test_a_job_that_was_claimed_for_the_slot_of_a_returning_run_does_not_time_out():
+    @task
+    async def parent() -> None:
+        await receive_unseen(current_execution())
+        await asyncio.sleep(20)
+
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[double, parent], concurrency=1, prefetch=0):
+            job = await parent.submit(client)
+            await asyncio.sleep(5)
+            await job.send_message("go", None)
+            await asyncio.sleep(2)
+            once = double.with_options(timeout=SECOND, retry=Retry(max_attempts=1))
+            assert await (await once.submit(client, 1)).result(wait_ms=MINUTE) == 2

@@ -43,6 +43,15 @@ async def test_jobs_behind_a_slow_one_do_not_start_faster_than_their_rate(
     assert max(len(view.attempts) for view in views) <= 3  # it does not keep claiming them
 
 
+async def test_a_lease_that_is_not_reserved_must_start_soon_too():
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.update_queue("default", rate_limit=TEN_A_SECOND)
+        await timed_task(App("shop"), []).submit(client, 0)
+        claimed = await client.claim(worker="w", queue="default")
+    assert (claimed.reserved, claimed.start_within_ms) == (False, 10)
+
+
 @pytest.mark.parametrize(("prefetch", "seconds"), [(None, 0.002), (100, 0.2)])
 @pytest.mark.parametrize("verb", ["hold", "pause"])
 async def test_no_job_starts_after_a_hold_or_a_pause_has_returned(verb, prefetch, seconds):
