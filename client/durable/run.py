@@ -150,27 +150,19 @@ class DurableRun:
         """Return whether the run takes a patch with `blocking`, and else a coroutine."""
         name = self.scopes.qualify(checked_name(name))
         self.refuse_in_checkpoint(f"patched {name!r}")
+        self.raise_if_failed()  # the task has skipped stored calls, which would decide the answer
         if not blocking:
             self._check_form("patched", blocking)
-        patches, line = self._call_runner.patches, calling_line(2)
-
-        def ask_now() -> bool:
-            self.raise_if_failed()  # the task has skipped stored calls, which would decide it
-            try:
-                return patches.answer(name, line)
-            except CheckpointError as error:
-                self._decision.fail(error)
-
-        answer = ask_now() if blocking or not patches.is_early(name) else None
+        try:
+            answer = self._call_runner.patches.answer(name, calling_line(2))
+        except CheckpointError as error:
+            self._decision.fail(error)
         if blocking:
             return answer
 
         async def answered() -> bool:
             self._unawaited.pop(name, None)
-            if answer is not None:
-                return answer
-            await patches.let_others_catch_up(name)
-            return ask_now()
+            return answer
 
         self._unawaited[name] = None
         return CallCoroutine(answered, partial(self._forgotten, name))

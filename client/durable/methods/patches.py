@@ -8,11 +8,10 @@ call that the replay has yet to make, and no answer, then code without the patch
 Outcomes are replayed in order (see `recorded_order`), so this holds across async branches,
 unless one waits outside a durable call and lags behind. That does not matter to a branch that has
 got further than in any earlier run. Any other is warned about if no stored call of its own follows.
-An answer bypasses the sequencer, so adding or removing a patch changes no race.
+An answer never waits and bypasses the sequencer, so adding or removing a patch changes no race.
 
 Entering a time limit has no recorded order. The `call_hash` of its deadline is its *position*
 instead, which identifies the previous call or limit of its branch. 0 means that it is unknown.
-A replay may enter a limit ahead of other branches, so an answer directly after that waits for them.
 """
 
 from __future__ import annotations
@@ -113,23 +112,6 @@ class Patches:
         # The handler's own task may have been alone in an earlier run, which then recorded nothing.
         if is_first_seen and task is not None and root_of(task) is not task:
             _AHEAD.set(self)
-
-    def is_early(self, name: str) -> bool:
-        """Whether this branch has just entered a limit, and others may yet make the later calls."""
-        number = self._passes.get(name, (None, 0))[1] + 1
-        is_stored = (name, number) in self._new or number <= self._old.get(name, 0)
-        if is_stored or not _PREVIOUS.get().startswith(DEADLINE) or _is_only_branch():
-            return False
-        # The outcome of another branch might cancel this one before it has made such a call.
-        return not self._time_limits.interruptions.unreached and self._has_passed()
-
-    async def let_others_catch_up(self, name: str) -> None:
-        """Return when the other branches have replayed what they can without this one."""
-        self._waits.add_in_flight(1)
-        try:
-            await self._waits.sequencer.repeat_while(lambda: self.is_early(name))
-        finally:
-            self._waits.add_in_flight(-1)
 
     def answer(self, name: str, line: object) -> bool:
         """Return whether to take the new code. Raises `CheckpointError`.

@@ -33,7 +33,6 @@ _QUIET_CHECKS = 4
 """Loop iterations without a step of the handler: done callbacks may still be queued."""
 _MAX_CHECKS = 64
 """Loop iterations after which a release no longer waits for a branch that is always runnable."""
-_REPEAT_S = 0.005
 _SAME_TIME_MS = 250
 """Outcomes that precede the record and are this close are released together."""
 MAX_REPLAY_WAIT_S = 5.0
@@ -94,7 +93,7 @@ class Sequencer:
         """The latest task that has waited."""
         self._step: asyncio.Handle | None = None
         self._alarm: asyncio.TimerHandle | None = None
-        self._pauses = self._repeating = 0
+        self._pauses = 0
         self.rewind()
 
     def rewind(self) -> None:
@@ -176,18 +175,6 @@ class Sequencer:
             yield
         finally:
             self._pauses -= 1
-            self.resume()
-
-    async def repeat_while(self, is_needed: Callable[[], bool]) -> None:
-        """Wait while recorded outcomes are being released. No new one is, until this returns."""
-        self._repeating += 1
-        try:
-            while is_needed():
-                await asyncio.sleep(_REPEAT_S)
-                if not (self.is_moving or self._pauses):
-                    return
-        finally:
-            self._repeating -= 1
             self.resume()
 
     # --- time limits -------------------------------------------------------------------------
@@ -305,7 +292,7 @@ class Sequencer:
             return skipped[:1]
         while not self._waits_for_record and (name := self._head()) and name not in self.waiting:
             self._skip(name)
-        if not (self._head() or self._repeating):
+        if not self._head():
             self._place(unsorted)
         outcome = self.waiting.get(self._head())
         if outcome is None:

@@ -360,35 +360,6 @@ async def test_a_crash_on_entering_a_limit_does_not_hide_a_patch(code, is_other_
         assert not (await execution.view()).warnings
 
 
-@pytest.mark.parametrize("first", ["checkpoint", "sleep"])
-async def test_a_step_of_another_branch_does_not_hide_a_patch_from_a_crashed_limit(code, first):
-    crashes, entered = ["its worker has died"], asyncio.Event()
-
-    async def other(run):
-        await entered.wait() if crashes else None
-        await (code.do("a") if first == "checkpoint" else run.sleep("a", timedelta(seconds=1)))
-        await code.do("b")
-        await code.do("c")
-
-    async def posting(run, root):
-        async with run.timeout("posting", HOUR):
-            if crashes:
-                entered.set()
-                await asyncio.sleep(2)
-                run.lose(crashes.pop())
-                root.cancel()
-            await code.post()
-
-    async def body(run):
-        await asyncio.gather(other(run), posting(run, asyncio.current_task()))
-
-    code.version = 2
-    async with started(body) as execution:
-        await execution.result()
-        assert "moderate" in code.done
-        assert not (await execution.view()).warnings
-
-
 @pytest.mark.parametrize("has_call", [False, True])
 async def test_old_code_that_has_gone_on_in_a_limit_has_passed_its_patch(code, has_call):
     async def posting(run):
