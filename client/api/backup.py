@@ -24,7 +24,7 @@ MAX_DOWNLOADS = 3
 class BackupCalls(BaseClient):
     """The backup method of `Client`."""
 
-    @facts.reads()
+    @facts.reads(one_deadline=False)
     async def backup(
         self,
         path: str | os.PathLike[str],

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
 from timeball.client import messages
+from timeball.client.api import call_deadline
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.compatibility.older_servers import (
     comparing_headers,
@@ -286,10 +287,14 @@ class BaseClient:
         limit_ms = self.timeout_ms
         if timeout_ms is not None:
             limit_ms = max(1, duration_ms(timeout_ms, "timeout_ms"))
-        ends_ms = route.policy.now_ms() + limit_ms
-        steps = flow(call, route.policy, limit_ms, self.attempt_timeout_ms)
+        now_ms = route.policy.now_ms()
+        ends_ms = call_deadline.limit(now_ms + call.wait_ms + limit_ms)
+        if call.wait_ms and now_ms + call.wait_ms >= ends_ms:
+            call = call._replace(wait_ms=0)  # the deadline comes before the end of the wait
+        ends_ms -= call.wait_ms
+        steps = flow(call, route.policy, max(1, ends_ms - now_ms), self.attempt_timeout_ms)
         try:
-            return await transport.drive(steps)
+            return await call_deadline.hidden_from(transport.drive(steps))
         except Unavailable as error:
             drop_frames(error)
             raise
@@ -358,6 +363,7 @@ async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator
         yield page
         if (cursor := page.cursor) is None:
             return
+        call_deadline.renew()
 
 
 def log_warnings(texts: list[str]) -> None:

@@ -138,7 +138,7 @@ class BulkCalls(ExecutionCalls):
         fresh = self._freshness(consistency, min_index)
         return (await self._get("/v1/bulk", messages.BulkActionList, **fresh)).actions
 
-    @facts.reads(waits=True)
+    @facts.reads(waits=True, one_deadline=False)
     async def wait_for_bulk(
         self, bulk_id: str, *, on_progress: Callable[[BulkAction], None] | None = None
     ) -> BulkAction:

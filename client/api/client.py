@@ -95,6 +95,7 @@ class Client(
         ca_file: A PEM file with the only CAs to trust for `https` URLs. Default:
             `TIMEBALL_CA_FILE`, or else the system's CAs.
         timeout_ms: Time limit of a call, including all retries. A long poll's `wait_ms` is added.
+            A call that works through pages or batches has this long for each.
         attempt_timeout_ms: Time limit of one attempt.
         connections: Maximum number of requests in flight. Heartbeats and reports have a separate
             limit of the same size. Long polls count against neither.
@@ -167,7 +168,7 @@ class Client(
         await super().close()
 
     @shows_keywords(CreateKeywords)
-    @facts.changes(shown_as="enqueue")
+    @facts.changes(shown_as="enqueue", one_deadline=False)
     async def create(
         self,
         *,
@@ -240,7 +241,7 @@ class Client(
         finally:
             self._creating.pop()
 
-    @facts.changes(shown_as="enqueue")
+    @facts.changes(shown_as="enqueue", one_deadline=False)
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.
 

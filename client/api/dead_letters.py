@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from timeball.client import messages
-from timeball.client.api import facts
-from timeball.client.api.base import log_warnings, paginate, read_call
+from timeball.client.api import call_deadline, facts
+from timeball.client.api.base import log_warnings, paginate
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.compatibility.older_servers import needing_durable_tasks
@@ -104,11 +104,11 @@ class DeadLetterCalls(ExecutionCalls):
         """
         options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
 
-        async def send(batch: object, timeout_ms: int) -> list[messages.Replayed]:
+        async def send(batch: object) -> list[messages.Replayed]:
             body = encode_request({"execution_ids": batch, **options})
             call = HttpCall("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
-                response = await self._call(call, timeout_ms)
+                response = await self._call(call)
             log_warnings(response.warnings)
             return response.results
 
@@ -118,42 +118,33 @@ class DeadLetterCalls(ExecutionCalls):
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
         """Delete dead executions. Returns one result per id, in order."""
 
-        async def send(batch: object, timeout_ms: int) -> list[messages.Purged]:
+        async def send(batch: object) -> list[messages.Purged]:
             body = encode_request({"execution_ids": batch})
             call = HttpCall("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
-            return (await self._call(call, timeout_ms)).results
+            return (await self._call(call)).results
 
         return await self._for_letters(execution_ids, send)
 
     async def _for_letters(
-        self, ids: Sequence[str], send: Callable[[object, int], Awaitable[list[R]]]
+        self, ids: Sequence[str], send: Callable[[object], Awaitable[list[R]]]
     ) -> list[R]:
-        """Send ids in batches. An id from before its job was rescheduled stands for the new one.
-
-        Following such ids gets only the time that their batch has left.
-        """
+        """Send ids in batches. An id from before its job was rescheduled stands for the new one."""
         results: list[R] = []
-        for batch in in_batches([await self._letter_id(each) for each in ids]):
-            by_ms = self._policy.now_ms() + self.timeout_ms
-            for result in await send(batch, self.timeout_ms):
-                is_unknown = result.status == "unknown"
-                if is_unknown and (moved := await self._moved_to(result.execution_id, by_ms)):
-                    results += await send([moved], max(1, by_ms - self._policy.now_ms()))
+        letters = [await self._letter_id(each) for each in call_deadline.renewing(ids)]
+        for batch in call_deadline.renewing(in_batches(letters)):
+            by_ms = call_deadline.limit(self._policy.now_ms() + self.timeout_ms)
+            for result in await send(batch):
+                may_follow = result.status == "unknown" and self._policy.now_ms() < by_ms
+                if may_follow and (moved := await self._moved_to(result.execution_id)):
+                    results += await send([moved])
                 else:
                     results.append(result)
         return results
 
-    async def _moved_to(self, given: str, by_ms: int) -> str:
+    async def _moved_to(self, given: str) -> str:
         """Return the id that has replaced this one, or "" if none is found in time."""
-
-        def read(path: str) -> Awaitable[messages.ExecutionView]:
-            call = read_call(path, messages.ExecutionView, self._freshness("applied", 0))
-            return self._call(call, max(1, by_ms - self._policy.now_ms()))
-
-        if self._policy.now_ms() >= by_ms:
-            return ""
         try:
-            found = await self._following(given, read)
+            found = await self.execution(given)
         except TimeballError:  # raising would lose the results of the other ids
             return ""
         return "" if found.origin or found.execution_id == given else found.execution_id
@@ -227,6 +218,7 @@ class DeadLetterCalls(ExecutionCalls):
                     break
             deferred.reverse()
             for start in range(0, len(deferred), MAX_BATCH):
+                call_deadline.renew()
                 results = await self.replay(deferred[start : start + MAX_BATCH])
                 moved += sum(one.status == "replayed" for one in results)
         except TimeballError as error:

@@ -131,7 +131,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             view = await self._following(execution_id, poll)
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
-    @facts.changes(takes="message")
+    @facts.changes(takes="message", one_deadline=False)
     async def send_or_start(
         self,
         job: messages.NewJob,

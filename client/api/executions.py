@@ -9,7 +9,7 @@ from typing import Any, TypedDict, TypeVar, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api import facts
+from timeball.client.api import call_deadline, facts
 from timeball.client.api.base import JOB_ID, job_id_of, read_call, segment
 from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.api.stored_values import StoreCalls
@@ -24,7 +24,7 @@ from timeball.client.definitions.times import Duration, Time, duration_ms
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.transport import guards
-from timeball.client.transport.flow import HttpCall, encode_request, pausing
+from timeball.client.transport.flow import HttpCall, encode_request
 
 T = TypeVar("T")
 
@@ -133,8 +133,10 @@ class ExecutionCalls(StoreCalls):
         first_ms = start_ms + QUIET_WAIT_MS if is_endless else by_ms
         view = await self._following(execution_id, partial(poll, first_ms))
         if is_endless and view.state not in messages.ENDED:
+            call_deadline.renew()
             asking = self.wait_reason(view.execution_id, timeout_ms=REASON_TIMEOUT_MS)
             log_if_fault(view.execution_id, await known_reason(asking))
+            call_deadline.renew()
             view = await self._following(execution_id, partial(poll, by_ms))
         return await self._load_result(view, min(by_ms, self._policy.now_ms()) + self.timeout_ms)
 
@@ -232,7 +234,7 @@ class ExecutionCalls(StoreCalls):
         if guards.BEFORE_WAIT and wait_ms:
             guards.before_wait()
         polls = self._long_polls.get()
-        early_returns = 0
+        early_returns, response_ms = 0, min(self.timeout_ms, _MIN_RESPONSE_MS)
         max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test
         while True:
             began_ms = self._policy.now_ms()
@@ -243,14 +245,15 @@ class ExecutionCalls(StoreCalls):
                 if wait_s > 0:
                     call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
                 # A wait that was rounded up must not extend the deadline.
-                left_ms = by_ms + self.timeout_ms - began_ms - call.wait_ms
-                view = await self._call(call, min(self.timeout_ms, max(left_ms, _MIN_RESPONSE_MS)))
+                call_deadline.limit(max(by_ms + self.timeout_ms, began_ms + response_ms))
+                view = await self._call(call)
             now_ms = self._policy.now_ms()
             if has_ended(view) or now_ms >= by_ms:
                 return view
             early_returns = 0 if 0 < call.wait_ms <= now_ms - began_ms else early_returns + 1
             with polls.pause(early_returns) as pause_ms:
-                await self._transport.drive(pausing(min(pause_ms, by_ms - now_ms)))
+                await call_deadline.hidden_from(self._pause(min(pause_ms, by_ms - now_ms)))
+            call_deadline.renew()  # the process may have been stopped beyond it
 
     @facts.reads()
     async def executions(

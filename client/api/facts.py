@@ -9,6 +9,7 @@ on its `logged` and `takes`, so these must not change after a release.
 from __future__ import annotations
 
 import functools
+import inspect
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar, cast
 
+from timeball.client.api import call_deadline
 from timeball.client.definitions.times import Duration
 from timeball.client.runtime.running import ON_CHANGE, calling_execution
 
@@ -44,9 +46,15 @@ class Facts:
     """Whether its third argument is the value of a message, or its first is a named limit."""
     shown_as: str = ""
     """Its name in warnings, if users call it by another."""
+    one_deadline: bool = True
+    """Whether its requests share a deadline; see `call_deadline`. False if it runs middleware, or
+    takes as long as its work does. Iterators and the methods of workers never have one."""
 
     def __call__(self, method: Method) -> Method:
         FACTS[method.__name__], METHODS[method.__name__] = self, method
+        is_of_worker = self.for_workers or (self.changes and not self.logged)
+        if self.one_deadline and not is_of_worker and inspect.iscoroutinefunction(method):
+            method = cast("Method", call_deadline.shared_by(method))
         return _logged(method) if self.logged else method
 
 

@@ -5,14 +5,15 @@ They never create a job, so it cannot run twice: the cluster refuses a move once
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 
 from timeball.client.api import facts
 from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.definitions.times import instant
-from timeball.client.errors import Conflict, NotFound, PermissionDenied
+from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
 from timeball.client.messages import After, At, ExecutionView
 from timeball.client.messages.durations import either
 
@@ -114,7 +115,7 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         if changed.status == "unchanged" and waiting.due_at != waiting.nominal_at:
             # A debounce has moved only the due time, which follows a change of the nominal time.
             other = datetime.fromisoformat(waiting.nominal_at) + _MILLISECOND
-            with suppress(Conflict):
+            with suppress(Conflict), _after_a_change(job_id):
                 await self.update_job(job_id, schedule=At(other))
                 await self.update_job(job_id, schedule=schedule)
         return True
@@ -126,7 +127,8 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         except PermissionDenied as error:
             error.add_note(f"Job {job_id} has already started, so run_now needs that role.")
             raise
-        action = await self.wait_for_bulk(started.bulk_id)
+        with _after_a_change(job_id):
+            action = await self.wait_for_bulk(started.bulk_id)
         if action.changed:
             return True
         if (waiting := await self._waiting(job_id)) is None or waiting.due:
@@ -136,3 +138,12 @@ class RescheduleCalls(BulkCalls, TimetableCalls):
         else:
             why = " ".join(each.detail for each in action.left_alone) or action.detail
         raise Conflict(f"job {job_id} cannot run now. {why}")
+
+
+@contextmanager
+def _after_a_change(job_id: str) -> Iterator[None]:
+    """Replace `Unavailable`, which would say that nothing was applied."""
+    try:
+        yield
+    except Unavailable as error:
+        raise OutcomeUnknown(f"job {job_id} may have been moved: {error.detail}") from error

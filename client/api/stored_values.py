@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import errors, messages
-from timeball.client.api import facts
+from timeball.client.api import call_deadline, facts
 from timeball.client.api.base import BaseClient, read_call
 from timeball.client.api.connection import is_local
 from timeball.client.definitions.times import Duration, duration_ms
@@ -128,7 +128,7 @@ class StoreCalls(BaseClient):
         except errors.StoredValueLost as error:
             raise errors.InvalidRequest(error.detail) from None
 
-    @facts.changes()
+    @facts.changes(one_deadline=False)
     async def clean_store(self, *, adopt: str | None = None) -> StoreCleaned:
         """Delete the stored values that nothing needs any more, as workers do regularly.
 
@@ -180,7 +180,8 @@ class StoreCalls(BaseClient):
         # An outbox's row holds its values itself, and its relay moves them.
         if call.body and needs_store(call.body) and not self.is_transactional:
             limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
-            by_ms, fields = self._policy.now_ms() + limit_ms, references.fields_of(call.body)
+            by_ms = call_deadline.limit(self._policy.now_ms() + limit_ms)
+            fields = references.fields_of(call.body)
             changed = await self._move_values(fields, call.lane is not Lane.LEASES, by_ms)
             timeout_ms = by_ms - self._policy.now_ms()
             if changed:

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.api import facts
+from timeball.client.api import call_deadline, facts
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.compatibility.older_servers import without_unknown
 from timeball.client.messages import Consistency, DeclarationResult, TaskDeclarations, TaskList
@@ -64,6 +64,7 @@ class TaskCalls(BaseClient):
         results = await self._declare_tasks(replace(declarations, tasks=confirmations))
         new = [at for at, result in enumerate(results) if result.status == "undeclared"]
         for start in range(0, len(new), _DEFINITIONS_PER_REQUEST):
+            call_deadline.renew()
             places = new[start : start + _DEFINITIONS_PER_REQUEST]
             part = replace(declarations, tasks=tuple(tasks[at] for at in places), prune=False)
             for at, result in zip(places, await self._declare_tasks(part), strict=True):

@@ -290,7 +290,7 @@ class TimetableCalls(JobCalls):
         call = HttpCall("POST", path, messages.ScheduleChecked, body, writes=False)
         return (await self._call(call, timeout_ms)).results
 
-    @facts.changes()
+    @facts.changes(one_deadline=False)
     async def apply_schedules(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
         """Put up to 1,000 named jobs and prune others, as `timeball schedule apply` does.
 

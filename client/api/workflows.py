@@ -63,7 +63,7 @@ class WorkflowCalls(ExecutionCalls):
             )
         return await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
 
-    @facts.reads(of_handle=True)
+    @facts.reads(of_handle=True, one_deadline=False)
     async def workflow(
         self,
         workflow_id: str,

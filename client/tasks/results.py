@@ -248,7 +248,7 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     async def _cancel(self, force: bool) -> bool:
         return await self._cancel_by_handle(self.id, force)
 
-    @facts.changes(shown_as="cancel")
+    @facts.changes(shown_as="cancel", one_deadline=False)
     async def _cancel_by_handle(self, _job_id: str, force: bool) -> bool:
         """A replay recognises this call by its arguments, and must get the same answer."""
         # The cluster responds "cancelled" to every cancel of a job, not only to the first.

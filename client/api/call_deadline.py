@@ -1,0 +1,88 @@
+"""The one deadline that all requests of a client method share.
+
+A method may need several requests: it looks up a job's execution, or follows an id that was
+rescheduled. Its first request sets the deadline, and later ones get the time that is left. So do
+the methods that it calls. Work that grows with the data, such as a page or a batch, `renew`s it.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Deadline:
+    at_ms: int | None = None
+    """None until a request sets it."""
+    is_active: bool = True
+    """False once the method has ended. A task that it has started still has it in its context."""
+
+
+_CURRENT: ContextVar[_Deadline | None] = ContextVar("timeball_call_deadline", default=None)
+
+
+def _active() -> _Deadline | None:
+    deadline = _CURRENT.get()
+    return deadline if deadline is not None and deadline.is_active else None
+
+
+def shared_by(method: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+    """Give each call of a method a deadline, unless its caller has one."""
+
+    @functools.wraps(method)
+    async def call(*args: Any, **kwargs: Any) -> T:
+        if _active() is not None:
+            return await method(*args, **kwargs)
+        outer = _CURRENT.set(deadline := _Deadline())
+        try:
+            return await method(*args, **kwargs)
+        finally:
+            deadline.is_active = False
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                _CURRENT.reset(outer)
+
+    return call
+
+
+def limit(wanted_ms: int) -> int:
+    """Return the earlier of this time and the deadline. Without a deadline yet, it becomes that."""
+    if (deadline := _active()) is None:
+        return wanted_ms
+    if deadline.at_ms is None:
+        deadline.at_ms = wanted_ms
+    return min(wanted_ms, deadline.at_ms)
+
+
+def renew() -> None:
+    """Let the next request set a new deadline."""
+    if (deadline := _active()) is not None:
+        deadline.at_ms = None
+
+
+def renewing(parts: Iterable[T]) -> Iterator[T]:
+    """Yield the parts of some work, and renew the deadline between them."""
+    for index, part in enumerate(parts):
+        if index:
+            renew()
+        yield part
+
+
+def hidden_from(sending: Awaitable[T]) -> Awaitable[T]:
+    """Keep the deadline from what a transport runs: that of a test cluster runs whole jobs."""
+    return sending if _CURRENT.get() is None else _without_deadline(sending)
+
+
+async def _without_deadline(sending: Awaitable[T]) -> T:
+    outer = _CURRENT.set(None)
+    try:
+        return await sending
+    finally:
+        with suppress(ValueError):
+            _CURRENT.reset(outer)
