@@ -80,7 +80,8 @@ class Waiters(StateObserver):
     """Requests that wait for a log entry, by a key for what it must do."""
 
     def __init__(self) -> None:
-        self._waiting: dict[Hashable, set[asyncio.Future[None]]] = {}
+        self._waiting: dict[Hashable, dict[asyncio.Future[None], None]] = {}
+        """In order of arrival. A set would wake them in an order that differs between runs."""
         self._count = 0
         self.closed = False
         """Set when the node is stopping."""
@@ -98,7 +99,7 @@ class Waiters(StateObserver):
         loop = asyncio.get_running_loop()
         end: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(seconds, self._wake, (end,))
-        self._waiting.setdefault(key, set()).add(end)
+        self._waiting.setdefault(key, {})[end] = None
         self._count += 1
         try:
             await end
@@ -106,7 +107,7 @@ class Waiters(StateObserver):
             timer.cancel()
             self._count -= 1
             waiting = self._waiting[key]
-            waiting.discard(end)
+            del waiting[end]
             if not waiting:
                 del self._waiting[key]
 

@@ -41,8 +41,8 @@ class CompletionWaiters(_Limited):
 
     def __init__(self) -> None:
         super().__init__()
-        self._asked: dict[tuple[int, int], set[tuple[int, int, str, str]]] = {}
-        """The keys of the requests that wait for a reply, by execution."""
+        self._asked: dict[tuple[int, int], dict[tuple[int, int, str, str], None]] = {}
+        """The keys of the requests that wait for a reply, by execution, in order of arrival."""
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""
@@ -70,12 +70,13 @@ class CompletionWaiters(_Limited):
     async def wait_for_reply(self, execution: Execution, message_id: str, seconds: float) -> None:
         """Return when a request may have its outcome, or after `seconds`."""
         identity = execution.job.id, execution.nominal_ms
-        self._asked.setdefault(identity, set()).add(key := (*identity, _REPLY, message_id))
+        key = (*identity, _REPLY, message_id)
+        self._asked.setdefault(identity, {})[key] = None
         try:
             await self._wait(key, seconds)
         finally:
             if key not in self._waiting:
-                self._asked[identity].remove(key)
+                del self._asked[identity][key]
                 if not self._asked[identity]:
                     del self._asked[identity]
 
