@@ -69,6 +69,8 @@ TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 
 WORLDS_AT_ONCE = 400
 LEASE_S = 10
+UNSEEN_WAIT_S = 60
+"""The manual lets a replay fire a library's limit this late, if it cannot see the block wait."""
 PAUSE_S = 2
 SHIFT_S = 30
 """How long the receive waits during which a deploy shifts them."""
@@ -310,6 +312,7 @@ class InterruptedWorld(World):
             return
         self._expired.add(limit.name)
         ends_s = self._entered_s[limit.name] + limit.seconds
+        has_crashed_in_exit = self._crashed_s is not None and self._crashed_s >= ends_s
         if self._crashed_s is not None:  # the limits of libraries are stored only with a wait
             stopped_s = self._crashed_s if limit.kind == STORED_LIMIT else ends_s
             ends_s = max(ends_s, max(stopped_s, self._crashed_s) + LEASE_S + 1)
@@ -317,8 +320,14 @@ class InterruptedWorld(World):
         if "event" in kinds and kinds & {*CHANGING} and self._runs > 1:
             # The loop has lost its calls, and a branch that waits on a queue might yet make them.
             ends_s += GIVE_UP_S
+        elif has_crashed_in_exit and limit.kind != STORED_LIMIT and _waits_unseen(limit):
+            ends_s += UNSEEN_WAIT_S
         if asyncio.get_running_loop().time() > ends_s + 1 + PAUSE_S * bool(self._pausing):
             self.extended.append(limit)
+
+
+def _waits_unseen(limit: Node) -> bool:
+    return any(node.kind == "event" for node in limit.walk())
 
 
 @task
