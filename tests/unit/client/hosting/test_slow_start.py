@@ -49,7 +49,7 @@ def test_a_wait_for_a_job_in_a_start_up_hook_is_logged(write, caplog):
     write(
         "@on_startup\nasync def warm():\n"
         "    async with Client('http://127.0.0.1:1', timeout_ms=1) as client:\n"
-        "        await client.wait('1-1', wait_ms=1)"
+        "        await client.wait_for_workflow('1', wait_ms=1)"
     )
     with pytest.raises(WorkerStartError):
         run_worker(["sums"], urls="http://127.0.0.1:1")
