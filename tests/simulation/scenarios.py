@@ -322,10 +322,6 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
         timetables("backfill", rate=0.8, overlap="cancel_running"),
         {"backfill"},
     ),
-    "backfill-duplicates-occurrences": (
-        timetables("backfill", settle_s=5.0, overlap="allow"),
-        {"stuck"},
-    ),
     "running-gets-the-new-definition": (
         timetables("update", rate=0.8, overlap="allow"),
         {"payload"},

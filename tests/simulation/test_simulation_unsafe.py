@@ -27,6 +27,7 @@ BEYOND_RANDOM_SEEDS = {
 """Bugs that random seeds rarely find, each with its directed test in `tests/raft`."""
 
 TIMETABLES_BEYOND_RANDOM_SEEDS = {
+    "backfill-duplicates-occurrences",
     "trigger-duplicates-an-occurrence",
     "started-job-is-rescheduled",
     "budget-is-never-spent",
@@ -51,8 +52,8 @@ TIMETABLES_BEYOND_RANDOM_SEEDS = {
 """More bugs that random seeds rarely find. The mutant table names their directed tests.
 
 Most of these rules are a second line of defence: the dispatcher never leases a second execution of
-a job, and the planner never advances a timetable from a stale position. Some violations cannot be
-observed from outside.
+a job, the planner never advances a timetable from a stale position, and the leader never proposes a
+backfill of a time that has an execution. Some violations cannot be observed from outside.
 """
 
 

@@ -103,9 +103,10 @@ class AuditWorkload:
     async def _cancel_leftovers(self) -> None:
         """A call that has given up leaves a job, which would keep the cluster from its rest."""
         waiting = self._client.executions(queue=AUDITED, state="scheduled", consistency="strong")
-        for job_id in [each.job_id async for each in waiting]:
-            await self._client.cancel(job_id)
-            self._acknowledged.add(("cancelJob", job_id))
+        with contextlib.suppress(NotFound):  # the queue exists only while it has jobs
+            for job_id in [each.job_id async for each in waiting]:
+                await self._client.cancel(job_id)
+                self._acknowledged.add(("cancelJob", job_id))
 
     async def _check(self) -> None:
         warnings.filterwarnings("ignore", "the audit log was full", IncompleteHistoryWarning)
