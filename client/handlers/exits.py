@@ -12,8 +12,9 @@ import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from itertools import count
+from types import FrameType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, finalize, ref
 
 from timeball.client.handlers.context import CURRENT
 from timeball.client.handlers.durable_methods import SCOPE, Scope
@@ -88,7 +89,7 @@ class _TaskFactory:
             return self._create(loop, coroutine, options)
         parent, tick = asyncio.current_task(loop), next(TICKS)
         task = self._create(loop, contained := _Contained(coroutine), options)
-        if parent is not None:
+        if parent is not None and not _is_in_finalizer():
             origin = ORIGINS.get(parent)
             root = ref(parent) if origin is None else origin.root
             context = options.get("context")
@@ -106,6 +107,16 @@ class _TaskFactory:
         if options.get("eager_start") is None:  # uvloop passes it to versions that lack it
             options.pop("eager_start", None)
         return asyncio.Task(coroutine, loop=loop, **options)
+
+
+def _is_in_finalizer() -> bool:
+    """A collection interrupts any handler, and HTTP clients start a task that closes them."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name == "__del__" or frame.f_code is finalize.__call__.__code__:
+            return True
+        frame = frame.f_back
+    return False
 
 
 class _Contained(Coroutine[Any, Any, Any]):

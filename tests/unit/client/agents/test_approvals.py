@@ -11,9 +11,14 @@ from datetime import timedelta
 import pytest
 from pydantic_ai import ModelHTTPError
 
-from support.agents.frameworks import FRAMEWORKS, pydantic_ai
+from support.agents.frameworks import FRAMEWORKS, langgraph, pydantic_ai
 from support.agents.model_server import Call, Refuse, Say
 from timeball.client import CheckpointMismatch, current_execution, current_sync_client
+
+
+class UnclosedClient:
+    def __del__(self):
+        asyncio.get_running_loop().create_task(asyncio.sleep(0))
 
 
 def waiting(jobs, model, steps, framework=pydantic_ai, form="async"):
@@ -26,6 +31,8 @@ def waiting(jobs, model, steps, framework=pydantic_ai, form="async"):
                 await run.checkpoint("new", int)
             elif step == "sleep":
                 await run.sleep("new", timedelta(minutes=1))
+            elif step == "garbage":
+                UnclosedClient()
             elif step == "patch":
                 if await run.patched("shorter"):
                     return
@@ -148,6 +155,12 @@ def test_a_retry_may_use_another_agent(jobs, model):
 def test_a_renamed_agent_that_the_task_waits_for_makes_no_call(jobs, model, framework, form):
     waiting(jobs, model, steps := ["find"], framework, form)
     steps[:] = ["search"]
+    assert (jobs.send("approval", None), len(model.requests)) == ("retry", 1)
+
+
+def test_the_task_of_a_finalizer_is_no_branch(jobs, model):
+    waiting(jobs, model, steps := ["find"], langgraph, "branch")
+    steps[:] = ["garbage", "search"]
     assert (jobs.send("approval", None), len(model.requests)) == ("retry", 1)
 
 
