@@ -188,6 +188,14 @@ async def check_calling_line():
     assert lines[0] != lines[1]
 
 
+async def check_modules_of_callbacks():
+    class Compiled(list):
+        pass
+
+    assert Compiled().clear.__module__ is None
+    assert ask.module_of(Compiled().clear) == ask.module_of(alone) == __name__
+
+
 async def check_safe_answers():
     opaque = object()
     assert ask.awaited_by(opaque) is None

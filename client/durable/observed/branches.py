@@ -141,7 +141,7 @@ def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
 def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asyncio.Task[Any] | None:
     if CURRENT.get(None) is None or type(callback) is HandlerTimer:  # one method may call the other
         return None
-    if INSIDE.get() or (getattr(callback, "__module__", "") or "").startswith(_NOT_DEADLINES):
+    if INSIDE.get() or introspection.module_of(callback).startswith(_NOT_DEADLINES):
         return None
     return None if WRITING.get() else asyncio.current_task(loop)
 

@@ -130,15 +130,17 @@ def has_other_timers(loop: asyncio.AbstractEventLoop) -> bool:
     if (timers := getattr(loop, "_scheduled", None)) is None:
         return True
     callbacks = (getattr(each, "_callback", None) for each in timers if not each.cancelled())
-    return any(not _module_of(each).startswith("timeball.client.durable.") for each in callbacks)
+    return any(not module_of(each).startswith("timeball.client.durable.") for each in callbacks)
 
 
 def _is_in_executor(future: Future) -> bool:
-    return any(_module_of(each) == "asyncio.futures" for each in _callbacks(future))
+    return any(module_of(each) == "asyncio.futures" for each in _callbacks(future))
 
 
-def _module_of(callback: object) -> str:
-    return str(getattr(callback, "__module__", ""))
+def module_of(callback: object) -> str:
+    """Return the module that defines a callback. A compiled method has none, but its class has."""
+    owner = type(getattr(callback, "__self__", None))
+    return str(getattr(callback, "__module__", None) or owner.__module__)
 
 
 def _joins(family: Iterable[Task]) -> dict[Future, list[Future]]:
