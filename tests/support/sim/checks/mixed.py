@@ -256,7 +256,9 @@ class MixedChecker:
         if one.missed_deadline:
             self._check_time_allowed(run, options.deadline_ms)
         elif one.state is ExecutionState.SKIPPED and not options.expires_ms:
-            self._check_time_allowed(run, options.expires_after_ms)
+            is_retry_too_late = one.token and one.latest.finished_ms == one.finished_ms
+            if not is_retry_too_late:
+                self._check_time_allowed(run, options.expires_after_ms)
 
     def _check_time_allowed(self, run: Tracked, allowed_ms: int) -> None:
         """A deadline and an expiry count from when the earlier jobs of the key have ended."""
