@@ -6,11 +6,14 @@ import functools
 import sys
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakKeyDictionary, ref
 
 from timeball.client.handlers.context import current_execution
 
 _sessions: ContextVar[dict[Any, bool] | None] = ContextVar("sessions", default=None)
 """The sessions that the function has used, and whether each has sent an uncommitted write."""
+_owners: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
+"""By connection, the session that has last begun a transaction on it."""
 
 
 class SessionWatch:
@@ -48,6 +51,16 @@ def _note_use(session: Any, writes: bool) -> None:
         sessions[session] = writes or sessions.get(session, False)
 
 
+def _note_begin(session: Any, _transaction: Any, connection: Any) -> None:
+    _owners[connection] = ref(session)
+
+
+def _note_statement(connection: Any, statement: Any, *_: Any) -> None:
+    owner = None if _sessions.get() is None else _owners.get(connection)
+    if owner is not None and (session := owner()) is not None and session.in_transaction():
+        _note_use(session, getattr(statement, "is_dml", False))
+
+
 def _note_end(session: Any, transaction: Any) -> None:
     if (sessions := _sessions.get()) is not None and transaction.parent is None:
         sessions.pop(session, None)
@@ -55,10 +68,13 @@ def _note_end(session: Any, transaction: Any) -> None:
 
 @functools.cache
 def _listen() -> None:
+    """Avoid `do_orm_execute`: in SQLAlchemy 2.0, it breaks `yield_per` with `selectinload`."""
     from sqlalchemy import event
+    from sqlalchemy.engine import Engine
     from sqlalchemy.orm import Session
 
     event.listen(Session, "after_attach", lambda session, _: _note_use(session, False))
     event.listen(Session, "after_flush", lambda session, _: _note_use(session, True))
-    event.listen(Session, "do_orm_execute", lambda it: _note_use(it.session, it.statement.is_dml))
+    event.listen(Session, "after_begin", _note_begin)
+    event.listen(Engine, "after_execute", _note_statement)
     event.listen(Session, "after_transaction_end", _note_end)

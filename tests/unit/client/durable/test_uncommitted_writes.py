@@ -75,3 +75,9 @@ async def test_committed_write_and_a_later_read_cause_no_warning(session, write)
     assert not await warnings_of(
         lambda: WRITES[write](session), session.commit, lambda: session.scalars(read).all()
     )
+
+
+async def test_the_watch_does_not_intercept_queries(session):
+    """In SQLAlchemy 2.0, any such listener makes `yield_per` with `selectinload` raise."""
+    await warnings_of()
+    assert not session.dispatch.do_orm_execute
