@@ -469,6 +469,4 @@ def _tool_scope(tool: BaseTool, given: Any) -> Iterator[bool]:
         node.has_called_tool = True
     place = Place(limits=current_place().limits, owner=tool, node=node)
     with calls.tool_scope(run, tool.name, str(call_id), text), entering(place):
-        if node is not None:
-            node.check_arguments(tool.name)
         yield not any(map(calls.is_marked, functions))

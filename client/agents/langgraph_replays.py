@@ -36,12 +36,10 @@ class NodeRun:
         prefix = f"{self._name}/"
         return sum(name.startswith(prefix) for name in list(names))
 
-    def check_arguments(self, tool: str) -> None:
-        """Call this in the scope of a tool call. Another branch of the node may only be late."""
+    def _check_arguments(self, tool: str) -> None:
+        """Another branch of the node may only be late."""
         stored, prefix = self._durable.stored, f"{self._name}/"
         own = [name for name in list(stored) if name.startswith(prefix)]
-        if any(name.startswith(f"{self._run.scope_name}/") for name in own):
-            return
         ahead = [name for name in own if name not in self._durable.made]
         is_replaced = any(runs.tool_of(x.removeprefix(prefix)) == calls.label(tool) for x in ahead)
         has_waited = any(x in stored and stored[x].kind != "value" for x in ahead)
@@ -55,6 +53,7 @@ class NodeRun:
                 f"had ended, but would now call the tool {tool!r} with arguments for which no "
                 "result is stored"
             )
+        self._check_arguments(tool)
 
     def _refuse(self, what: str) -> NoReturn:
         runs.refuse(

@@ -203,7 +203,7 @@ RULES = (
     Mutant(
         "waiting-node-repeats-tool",
         "A node that waits does not call a tool again with other arguments.",
-        "client/agents/langgraph_replays.py::NodeRun.check_arguments",
+        "client/agents/langgraph_replays.py::NodeRun._check_arguments",
         "is_replaced and",
         "False and",
         ["test_a_node_that_waits_does_not_call_its_tool_again"],

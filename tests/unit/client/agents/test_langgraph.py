@@ -454,6 +454,20 @@ def test_a_node_that_waits_does_not_call_its_tool_again(jobs, search, effects, i
     assert "other arguments" in str(jobs.cluster.errors[-1])
 
 
+def test_a_tool_call_that_has_stored_nothing_is_not_taken_for_a_changed_one(jobs, effects):
+    @tool
+    @uses_durable_calls
+    async def refund(amount: int) -> bool:
+        """Ask a person about a large amount."""
+        return amount < 100 or await current_execution().receive("approval", bool)
+
+    async def refund_all(_):
+        effects[:] = [await durable(refund).ainvoke({"amount": each}) for each in (10, 5_000)]
+
+    assert jobs.start(replayed(graph_of(refund_all))) == "suspended"
+    assert (jobs.send("approval", False), effects) == ("suspended", [True, False])
+
+
 def test_a_tool_that_has_failed_beside_a_wait_of_its_node_runs_again(jobs, search, effects):
     async def look_up(_):
         async def failing():
