@@ -7,6 +7,7 @@ Only its place identifies a receive (see `places`). A replay is refused in two c
 - A branch has a new effect between two of its stored receives of one name. That looks the same as
   the code after the second receive, once the first is removed. An effect is a call, a change or the
   task's result. New stream items are held back instead, since their number may vary.
+  A loop that has only waited between those receives is exempt: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
 the order of the table is its own. That also covers the receives which have recorded no place.
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextvars import ContextVar
 from functools import cached_property
 from typing import NamedTuple, NoReturn
@@ -27,10 +28,12 @@ from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import unnumbered
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, Place, mark_of, place_of
+from timeball.client.durable.record.raised import KINDS_WITH_EFFECTS
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import PoolWork, running_branch
+from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import ENQUEUED, is_internal
 from timeball.client.runtime.running import IN_POOL
 
@@ -62,6 +65,7 @@ class ReceiveOrder:
         receives = (x for x in table.stored.values() if x.kind == "receive")
         self._last = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         """By scoped name, the last stored receive."""
+        self._idle_from = _idle_from(table.stored.values())
         self._steps = [name for name in reversed(self._index) if not is_internal(name)]
         """The stored calls, latest first. Those that are made leave from the end."""
         self._furthest: tuple[float, str] = (-1, "")
@@ -92,6 +96,7 @@ class ReceiveOrder:
             self._first_names.setdefault(branch, name) != name,
             changes is None or changes.is_whole,
             changes is not None and changes.is_used,
+            earlier is not None and earlier.line != line,
         )
         call.call_hash, self._latest[name] = (
             place.packed(),
@@ -115,7 +120,10 @@ class ReceiveOrder:
             return
         last = self._last.get(name := call.scoped_name)
         if last is not None and last.name not in self._made and takes_message(call):
-            self._taken[name] = self._latest[name]
+            if self._index.get(call.name, -1) < self._idle_from[name]:
+                self._taken[name] = self._latest[name]
+            else:
+                self._taken.pop(name, None)
         if not self._is_alone():  # another branch may be the one that makes the later receives
             self._taken = {name: x for name, x in self._taken.copy().items() if self._is_own(name)}
         elif not is_internal(call.name):
@@ -226,11 +234,27 @@ class ReceiveOrder:
             CheckpointMismatch(
                 f"{line}{line and ': '}the stored receive {receive!r} {change}, so its message "
                 "may answer another question. Keep the old calls for runs in flight with "
-                "run.patched or a pinned task, and get a loop's items and any random argument from "
-                "a checkpoint. If the message still applies, make the changed call inside "
-                "`with run.unchecked():`"
+                "run.patched or a pinned task, and get live data, such as a loop's items, and any "
+                "random argument from a checkpoint. If the message still applies, make the changed "
+                "call inside `with run.unchecked():`"
             )
         )
+
+
+def _idle_from(stored: Iterable[Checkpoint]) -> dict[str, int]:
+    """By scoped name, the index from which a task has only waited for it again, on one line."""
+    found: dict[str, int] = {}
+    effect = 0
+    for index, each in enumerate(stored):
+        if is_internal(each.name):
+            effect = index if each.name.startswith(ENQUEUED) else effect
+        elif each.kind in KINDS_WITH_EFFECTS:
+            effect = index
+        elif each.kind == "receive":
+            name = unnumbered(each.name)
+            moved = index if place_of(each).is_on_other_line else found.get(name, 0)
+            found[name] = max(effect, moved)
+    return found
 
 
 def _has_ended(branch: object) -> bool:

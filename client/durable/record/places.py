@@ -34,6 +34,8 @@ class Place(NamedTuple):
     """The enqueue log had all changes that the task had tried to make."""
     has_changes: bool = False
     """The task had tried to make some."""
+    is_on_other_line: bool = False
+    """The previous receive of its name was made on another line, so this is no mere loop."""
 
     def packed(self) -> int:
         """Return the `call_hash`."""

@@ -27,6 +27,14 @@ RULES = (
         ["test_an_approval_does_not_go_to_another_question"],
     ),
     Mutant(
+        "receives-on-two-lines-count-as-a-loop",
+        "Only the receives of one line are exempt as a loop that waits for live data.",
+        "client/durable/methods/receive_order.py::_idle_from",
+        "place_of(each).is_on_other_line",
+        "False",
+        ["test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_one"],
+    ),
+    Mutant(
         "message-of-a-branch-follows-other-calls",
         "A stored receive is refused if another call has replaced the one before it in its branch.",
         "client/durable/methods/receive_order.py::ReceiveOrder.check_stored",

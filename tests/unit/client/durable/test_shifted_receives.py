@@ -209,6 +209,45 @@ async def test_a_change_that_shifts_no_receive_is_accepted(form, new, effects):
     assert program.effects == [*effects, "send b"]
 
 
+@pytest.mark.parametrize("form", ["receive", "first"])
+async def test_a_loop_that_waits_until_live_data_changes_may_end_early_in_a_replay(form):
+    async def body(run):
+        while True:
+            if form == "first":
+                await run.first(run.receive("changed"), run.sleep("poll", HOUR))
+            else:
+                await run.receive("changed")
+            if is_paid:
+                break
+        run.write("items", "paid")
+        return await run.checkpoint("ship", str, "shipped")
+
+    is_paid = False
+    async with started(body) as execution:
+        for number in range(3):
+            await asyncio.sleep(100)
+            is_paid = number == 2
+            await execution.send("changed")
+        assert await execution.result() == "shipped"
+        assert [x async for x in execution.job.stream("items", follow=False)] == ["paid"]
+
+
+async def test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_one():
+    async def body(run):
+        if not is_deployed:
+            await run.receive("answer")
+        return await run.receive("answer")
+
+    is_deployed = False
+    async with started(body) as execution:
+        await execution.send("answer", "name")
+        await asyncio.sleep(60)
+        is_deployed = True
+        await execution.send("answer", "age")
+        with pytest.raises(TaskFailed, match="now leads to the task's result"):
+            await execution.result()
+
+
 async def test_receives_that_were_withdrawn_are_not_taken_for_a_change():
     async def body(run):
         got = []
