@@ -129,6 +129,7 @@ class DeadLetterCalls(ExecutionCalls):
         self, ids: Sequence[str], send: Callable[[object], Awaitable[list[R]]]
     ) -> list[R]:
         """Send ids in batches. An id from before its job was rescheduled stands for the new one."""
+        ids = [ids] if isinstance(ids, str) else ids
         results: list[R] = []
         letters = [await self._letter_id(each) for each in call_deadline.renewing(ids)]
         for batch in call_deadline.renewing(in_batches(letters)):

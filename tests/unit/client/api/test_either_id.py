@@ -38,6 +38,13 @@ def cluster():
         yield cluster
 
 
+@pytest.mark.parametrize(("method", "status"), [("replay", "replayed"), ("purge", "purged")])
+def test_a_dead_letters_id_may_stand_in_place_of_a_list(cluster, method, status):
+    job = nap.enqueue()
+    cluster.run_until_idle()
+    assert [each.status for each in getattr(cluster.client(), method)(job.id)] == [status]
+
+
 def test_methods_for_executions_take_a_job_id(cluster):
     client, job = cluster.client(), nap.enqueue()
     cluster.run_due()
