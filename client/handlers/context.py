@@ -40,6 +40,8 @@ log = logging.getLogger("timeball.worker")
 MASKER_NOTE = "masker"
 OVERDUE_NOTE = "overdue"
 """Set once the job has missed its deadline. Its value is whether it may clean up."""
+STOP_RAISED_NOTE = "stop raised"
+"""Set once the handler has got `ExecutionCancelled` because its worker is stopping."""
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
@@ -506,6 +508,7 @@ class ExecutionContext(DurableMethods):
         if self.cancelled:
             raise ExecutionCancelled("the job was cancelled")
         if self.stopping:
+            self.notes[STOP_RAISED_NOTE] = True
             raise ExecutionCancelled("the worker is stopping")
 
     def lose(self, why: str | LeaseLost) -> None:

@@ -19,7 +19,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
+from timeball.client.handlers.context import (
+    STOP_RAISED_NOTE,
+    ExecutionCancelled,
+    ExecutionContext,
+    WorkerAccess,
+)
 from timeball.client.handlers.error_frames import ERRORS_NOTE
 from timeball.client.handlers.error_groups import is_cancellation
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
@@ -33,6 +38,12 @@ from timeball.client.worker.signals import is_caused_by_signal
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
 short, that heartbeat waits for the next multiple of this time, so that most need none."""
+_CAUGHT_STOP: Final = (
+    "the task caught the ExecutionCancelled of a stopping worker and returned, so the job has "
+    "succeeded although its work may be incomplete. To have it run again, put "
+    "`except ExecutionCancelled: raise` before `except Exception`. To end it early on purpose, "
+    "check `run.stopping`"
+)
 
 
 class SlotEnvironment:
@@ -279,6 +290,8 @@ class Slots:
         if context.error is not None:
             env.lost(lease)
         elif not isinstance(outcome, BaseException):
+            if context.is_interrupted and STOP_RAISED_NOTE in context.notes:
+                context.warn(_CAUGHT_STOP)
             env.reporter.complete(lease, outcome)
         elif context.suspending:
             env.reporter.suspend(lease)

@@ -110,6 +110,14 @@ RULES = (
         ["test_a_hook_of_a_follow_up_from_a_plain_tasks_own_loop_fails_only_the_attempt"],
     ),
     Mutant(
+        "caught-stop-skips-durable-steps",
+        "A durable task that catches the error of a stopping worker does not succeed.",
+        "client/durable/run.py::DurableRun.check",
+        "self._context.raise_if_cancelled()",
+        "pass",
+        ["test_a_caught_stop_repeats_a_durable_step_and_else_leaves_a_warning"],
+    ),
+    Mutant(
         "cancel-calls-failure-hooks",
         "An error of a cancelled job is no failure.",
         f"{RUN_HOOKS}::_is_failure",

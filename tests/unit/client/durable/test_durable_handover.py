@@ -188,3 +188,34 @@ async def test_a_suspension_that_is_no_longer_kept_still_ends_a_series_of_lost_w
         await client.suspend([Suspension(*await claim(client), delay_ms=0)])
         claimed = await client.claim(worker="next", queue="default", wait_ms=1_000)
     assert (len(claimed.executions), claimed.expiries) == (1, ())
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+async def test_a_caught_stop_repeats_a_durable_step_and_else_leaves_a_warning(is_durable):
+    loop, stops = asyncio.get_running_loop(), []
+
+    def work(item: int) -> int:
+        run = current_execution()
+        if item == 1 and not stops:
+            stops.append(asyncio.run_coroutine_threadsafe(worker.stop(0), loop))
+            run.stopping.wait_in_thread()
+        run.raise_if_cancelled()
+        return item
+
+    @task
+    def careless() -> list[int]:
+        run, done = current_execution(), []
+        for item in range(3):
+            with contextlib.suppress(Exception):
+                done.append(run.sync.checkpoint("work", work, item) if is_durable else work(item))
+        return done
+
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        job = await careless.submit(client)
+        async with Worker(client, tasks=[careless]) as worker:
+            await asyncio.sleep(1)
+        async with Worker(client, tasks=[careless]):
+            assert await job.result() == ([0, 1, 2] if is_durable else [0])
+        warnings = (await client.execution(job.execution_id)).warnings
+    assert ["may be incomplete" in text for text in warnings] == ([] if is_durable else [True])
