@@ -9,6 +9,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from itertools import islice
 from types import FunctionType
 from typing import Any
 
@@ -16,6 +17,8 @@ from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
 from timeball.client.values.record_defaults import fields_of_record
 
 _WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
+_MAX_SHARED_PARTS = 200
+"""Each checkpoint of a task may hash the same shared record twice."""
 
 
 class Binding:
@@ -55,19 +58,20 @@ class Binding:
     def data(self, with_shared: Callable[[], bool]) -> dict[str, Any]:
         """Return the containers and records that the function could change, by name.
 
-        If `with_shared` says so, they include the records of `self` and of its closure.
+        If `with_shared` says so, they include the small records of `self` and of its closure.
         """
         data = {
             name: each
-            for name, each in (self._arguments | self._owner | self._variables).items()
+            for name, each in self._arguments.items()
             if type(each) not in _WITHOUT_DATA
-            and (
-                name in self._arguments if isinstance(each, list | set | dict) else _is_record(each)
-            )
+            and (issubclass(type(each), list | set) or _is_record(each))
         }
-        if data.keys() <= self._arguments.keys() or with_shared():
-            return data
-        return {name: each for name, each in data.items() if name in self._arguments}
+        shared = {
+            name: each
+            for name, each in (self._owner | self._variables).items()
+            if type(each) not in _WITHOUT_DATA and _is_small_record(each)
+        }
+        return data | shared if shared and with_shared() else data
 
 
 def hashes_of_value(value: object) -> Hashes:
@@ -98,6 +102,21 @@ def _variables_of(function: FunctionType) -> dict[str, Any]:
 def _is_record(value: object) -> bool:
     with suppress(Exception):  # the user's class raises
         return fields_of_record(value) is not None
+    return False
+
+
+def _is_small_record(value: object) -> bool:
+    with suppress(Exception):  # the user's class raises, as a lazy proxy may in `isinstance`
+        if isinstance(value, dict) or (fields := fields_of_record(value)) is None:
+            return False
+        parts = list(_public(fields).values())
+        for each in parts:
+            if len(parts) > _MAX_SHARED_PARTS:
+                return False
+            is_collection = isinstance(each, list | tuple | set | frozenset)
+            inner = each if is_collection else (fields_of_record(each) or {}).values()
+            parts += islice(inner, _MAX_SHARED_PARTS)
+        return True
     return False
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from support.tasks.replays import HOUR, result_of, started
 from timeball.client import current_execution
+from timeball.client.values.bindings import Binding
 
 
 class Invoice:
@@ -122,3 +123,19 @@ async def test_a_change_that_is_returned_private_unchecked_or_made_by_a_branch_i
         await asyncio.gather(assign(), run.checkpoint("slow", lambda: asyncio.sleep(2, id(order))))
 
     assert not await warnings_of(body)
+
+
+async def test_a_variable_that_only_the_function_may_evaluate_does_not_fail_the_call():
+    class Lazy:
+        @property
+        def __class__(self):
+            raise RuntimeError("it needs a query, which the event loop may not make")
+
+    user = Lazy()
+    assert not await warnings_of(lambda run: run.checkpoint("greet", lambda: user is not None))
+
+
+@pytest.mark.parametrize(("rows", "watched"), [(10, ["variable 'order'"]), (1_000, [])])
+def test_a_large_record_in_the_closure_is_not_hashed_at_each_call(rows, watched):
+    order = Order(total=list(range(rows)))
+    assert list(Binding(lambda: order, (), {}).data(lambda: True)) == watched
