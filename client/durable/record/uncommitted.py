@@ -1,9 +1,12 @@
-"""Warns of writes that a checkpoint's function leaves uncommitted in a SQLAlchemy session."""
+"""Warns of writes that a checkpoint's function leaves uncommitted in SQLAlchemy or Django."""
 
 from __future__ import annotations
 
 import functools
+import re
 import sys
+from collections.abc import Callable
+from contextlib import ExitStack
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -14,6 +17,7 @@ _sessions: ContextVar[dict[Any, bool] | None] = ContextVar("sessions", default=N
 """The sessions that the function has used, and whether each has sent an uncommitted write."""
 _owners: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
 """By connection, the session that has last begun a transaction on it."""
+_WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
 
 class SessionWatch:
@@ -22,24 +26,44 @@ class SessionWatch:
     def __init__(self, checkpoint: str) -> None:
         self._checkpoint = checkpoint
         self._used: dict[Any, bool] | None = None
+        self._wrappers: ExitStack | None = None
+        self._has_written_in_atomic = False
 
     def __enter__(self) -> None:
+        if "django.db" in sys.modules:
+            from timeball.client.outbox.adapters.django import open_transactions
+
+            self._wrappers = ExitStack()
+            for connection in open_transactions():  # these outlast the function
+                self._wrappers.enter_context(connection.execute_wrapper(self._execute))
         if hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
             _listen()
             self._used = {}
             _sessions.set(self._used)
 
     def __exit__(self, error_class: object, *_: object) -> None:
+        if self._wrappers is not None:
+            self._wrappers.close()
+            if self._has_written_in_atomic and error_class is None:
+                self._warn("a Django atomic() block", "Move atomic() into the function")
         if self._used is None:
             return
         _sessions.set(None)
         used = list(self._used.items()) if error_class is None else []
         if any(has_sent or _has_unsent_writes(session) for session, has_sent in used):
-            current_execution().warn(
-                f"checkpoint {self._checkpoint!r} has left uncommitted writes in a SQLAlchemy "
-                "session. A wait or an error rolls them back, and the replay skips the function, "
-                "so they are lost. Commit inside the function, or use run.transaction"
-            )
+            self._warn("a SQLAlchemy session", "Commit inside the function")
+
+    def _execute(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
+        if isinstance(sql, str) and _WRITE.match(sql):
+            self._has_written_in_atomic = True
+        return execute(sql, *rest)
+
+    def _warn(self, place: str, remedy: str) -> None:
+        current_execution().warn(
+            f"checkpoint {self._checkpoint!r} has left uncommitted writes in {place}. A wait or an "
+            "error rolls them back, and the replay skips the function, so they are lost. "
+            f"{remedy}, or use run.transaction"
+        )
 
 
 def _has_unsent_writes(session: Any) -> bool:

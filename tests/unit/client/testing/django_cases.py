@@ -78,6 +78,16 @@ async def acount() -> int:
     return await rows.acount()
 
 
+@app.task
+def add_in_checkpoint(is_atomic: bool) -> int:
+    run = current_execution()
+    with transaction.atomic() if is_atomic else contextlib.nullcontext():
+        run.sync.checkpoint("count", rows.count)
+        run.sync.checkpoint("add", transaction.atomic(add_row), "added")
+        run.sync.sleep("pause", 60_000)
+    return rows.filter(model="added").count()
+
+
 @wrapped.task
 def count_in_middleware() -> int:
     return rows.count()
@@ -377,6 +387,16 @@ class InTransaction(TestCase):
             result.refresh()
             (job,) = cluster.client().jobs()
         assert (result.return_value, job.limits[0].key) == (7, "7")
+
+    def test_checkpoint_that_writes_in_the_transaction_of_its_task_is_warned_of(self):
+        with ImmediateCluster(), self.assertLogs("timeball", "WARNING") as logs:
+            add_in_checkpoint.enqueue(True).result()
+        (warning,) = logs.output
+        assert "checkpoint 'add' has left uncommitted writes in a Django atomic()" in warning
+
+    def test_checkpoint_that_commits_its_writes_causes_no_warning(self):
+        with ImmediateCluster(), self.assertNoLogs("timeball", "WARNING"):
+            assert add_in_checkpoint.enqueue(False).result() == 1
 
     def test_virtual(self):
         with SyncVirtualCluster(tasks=[app, wrapped, divide], patience_s=100) as cluster:
