@@ -29,6 +29,7 @@ from timeball.client.durable.methods.script_channel import CHANNEL_VARIABLE, add
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.handlers.process_tree import signal_name
 from timeball.client.runners.attempt import (
+    TaskWatch,
     Timeouts,
     attempt_timeouts,
     environment,
@@ -168,6 +169,7 @@ class CommandRunner(CommandExecutor):
             timeout_ms=timeout_ms, grace_ms=grace_ms, retry_after_ms=retry_after_ms, fatal=fatal
         )
         self._command = command
+        self._tasks = TaskWatch()
         self._extra_env = dict(extra_env or {})
         is_on_path = shutil.which("timeball", path=self._extra_env.get("PATH"))
         self._scripts = "" if is_on_path else sysconfig.get_path("scripts")
@@ -175,6 +177,7 @@ class CommandRunner(CommandExecutor):
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""
         delivery = context.delivery
+        self._tasks.check(delivery)
         variables = {**_inherited_environment(), **self._extra_env, **environment(delivery)}
         if self._scripts:  # a script that cannot find `timeball` would skip its waits
             variables["PATH"] = variables.get("PATH", os.defpath) + os.pathsep + self._scripts

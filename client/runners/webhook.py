@@ -20,6 +20,7 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.runners.attempt import (
     MAX_OUTPUT_BYTES,
+    TaskWatch,
     attempt_timeouts,
     headers,
     payload_json,
@@ -104,6 +105,7 @@ class WebhookRunner:
         self._trust = verifying_context(ca_file)
         self._wall_clock_ms = wall_clock_ms
         self._throttle = Throttle(most)
+        self._tasks = TaskWatch()
         self._freed = asyncio.Condition()
         self._session: aiohttp.ClientSession | None = None
 
@@ -130,6 +132,7 @@ class WebhookRunner:
         import aiohttp
 
         delivery = context.delivery
+        self._tasks.check(delivery)
         body = payload_json(delivery.payload)
         request_headers = {
             **self._extra,

@@ -82,6 +82,14 @@ def is_gone(pid: int) -> bool:
     return state_of(pid) in "ZX"
 
 
+async def test_command_that_takes_the_job_of_a_task_is_warned_of_once(caplog) -> None:
+    runner = CommandRunner("true")
+    for payload in ({"task": "backup", "directory": "data"}, *[{"task": "greet", "args": {}}] * 2):
+        await runner(context(payload))
+    (warning,) = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert "is a call of task 'greet'" in warning
+
+
 async def test_command_receives_the_payload_as_json_on_stdin() -> None:
     assert await CommandRunner("cat")(context({"to": "ann", "n": [1, None]})) == {
         "to": "ann",
