@@ -24,6 +24,7 @@ from timeball.client.runtime.running import ON_CHANGE, calling_execution
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
 """Makes a call with these positional and keyword arguments."""
 Method = TypeVar("Method", bound=Callable[..., Any])
+T = TypeVar("T")
 
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
@@ -120,3 +121,19 @@ async def through_log(
     finally:
         with suppress(ValueError):  # an abandoned coroutine is closed in another context
             LOGGED.reset(outer)
+
+
+async def change_found(
+    subject: Sequence[str],
+    find: Callable[[], Awaitable[str]],
+    change: Callable[[str], Awaitable[T]],
+) -> T:
+    """Make a logged change to the id that `find` returns, or has returned in an earlier run.
+
+    A replay recognises the change by that id, although the name in `subject` may now have another
+    one, or none. The stored log depends on `subject`.
+    """
+    context = calling_execution()
+    if context is None or LOGGED.get() is context:
+        return await change(await find())
+    return cast("T", await context.enqueues().change_found(subject, find, change))

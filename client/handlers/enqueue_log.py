@@ -11,11 +11,11 @@ from __future__ import annotations
 import functools
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any, get_origin, get_type_hints
+from typing import Any, TypeVar, get_origin, get_type_hints
 
 import msgspec
 
@@ -47,6 +47,10 @@ _ITEMS_PER_VALUE = 200
 _EXACT, _CANONICAL, _OTHER = "$exact", "$canonical", "$result"
 """The keys that a stored result has for its other hashes, and for itself if it is no struct."""
 _NOT_OPTIONS = ("payload", "queue", "request_id", "task", "steps")
+_FIND = "$find"
+"""Stands for a method in the entry of an id that `change_found` has looked up."""
+
+T = TypeVar("T")
 
 
 _StoredHashes = tuple[Hashes, Canonical | None]
@@ -115,8 +119,7 @@ class Enqueues:
         blocking: bool,
     ) -> Any:
         """Make a client's call, except for what an earlier run has done."""
-        inside = INSIDE.get()
-        if inside is not None and inside[0].execution_id == self._execution_id:
+        if self._is_in_checkpoint():
             return await send(args, kwargs)
         if (context := calling_execution()).durable is not None:
             context.durable.raise_if_failed()
@@ -151,6 +154,26 @@ class Enqueues:
             raise
         finally:
             self.in_flight -= 1
+
+    async def change_found(
+        self,
+        subject: Sequence[str],
+        find: Callable[[], Awaitable[str]],
+        change: Callable[[str], Awaitable[T]],
+    ) -> T:
+        """See `facts.change_found`. If the change fails, the next run looks for the id again."""
+        if self._is_in_checkpoint() or calling_execution().suspending:
+            return await change(await find())
+        request = _encode(_FIND, subject, {})
+        if (earlier := self._take(_FIND, request)) is not None:
+            return await change(earlier)
+        result = await change(found := await find())
+        self._add(_FIND, request, found)
+        return result
+
+    def _is_in_checkpoint(self) -> bool:
+        inside = INSIDE.get()
+        return inside is not None and inside[0].execution_id == self._execution_id
 
     def _warn_if_repeated(self) -> None:
         context = calling_execution()
@@ -266,6 +289,8 @@ def _shown(method: str) -> str:
 
 @functools.cache
 def _result_type(method: str) -> Any:
+    if method == _FIND:
+        return str
     function = inspect.unwrap(facts.METHODS[method])
     holder = SimpleNamespace(__annotations__={"it": function.__annotations__["return"]})
     return get_type_hints(holder, function.__globals__)["it"]

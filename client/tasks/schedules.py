@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
+from timeball.client.api import facts
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
@@ -283,9 +284,15 @@ async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> 
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
-    if job_id := (await _find(client, task, name)).job_id:
-        await client.cancel(job_id)
-    return bool(job_id)
+    async def find() -> str:
+        return (await _find(client, task, name)).job_id
+
+    async def cancel(job_id: str) -> bool:
+        if job_id:
+            await client.cancel(job_id)
+        return bool(job_id)
+
+    return await facts.change_found(("schedule", _job_name(task, name)), find, cancel)
 
 
 async def _find(

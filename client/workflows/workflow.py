@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
+from timeball.client.api import facts
 from timeball.client.api.client import Client
 from timeball.client.api.handle_checks import explain_mistakes, unless_awaited
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
@@ -111,15 +112,18 @@ class _Run:
             return False
 
     async def _send(self, step: str, **message: Any) -> MessageSent:
+        send = partial(invoke, self._client, "send_message", **message)
+        find = partial(self._execution_of, step)
+        sent: MessageSent = await facts.change_found(("step", self.id, step), find, send)
+        return sent
+
+    async def _execution_of(self, step: str) -> str:
         found = (await self._call("workflow", step=step)).steps.get(step)
         if found is None:
             raise NotFound(f"workflow {self.id} has no step {step!r}")
         if found.execution_id is None:
             raise Conflict(f"step {step!r} is {found.state}, so it has no job to receive a message")
-        sent: MessageSent = await invoke(
-            self._client, "send_message", found.execution_id, **message
-        )
-        return sent
+        return str(found.execution_id)
 
 
 class SyncWorkflowRun(_Run, Generic[T_co]):

@@ -171,6 +171,14 @@ RULES = (
         ["test_a_retry_that_goes_on_after_a_refund_is_warned_of"],
     ),
     Mutant(
+        "replay-changes-what-now-has-the-name",
+        "A replay uses the id that an earlier run has found for a schedule or a step.",
+        "client/handlers/enqueue_log.py::Enqueues.change_found",
+        "change(earlier)",
+        "change(await find())",
+        ["test_a_replay_does_not_delete_a_schedule_that_was_put_later"],
+    ),
+    Mutant(
         "replay-repeats-enqueue-of-renamed-task",
         "A replay recognises an enqueue by the aliases of its task.",
         "client/handlers/enqueue_log.py::Enqueues._take",

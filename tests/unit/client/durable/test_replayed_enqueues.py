@@ -8,18 +8,21 @@ from datetime import UTC, datetime
 import pytest
 
 from support.tasks.durable import double, enqueue_blocking, enqueue_in_process
-from support.tasks.replays import HOUR, result_of, started
+from support.tasks.replays import HOUR, MINUTE, result_of, started
 from timeball.client import (
+    Cron,
     NewJob,
     Outbox,
     Snooze,
     TaskJob,
+    Worker,
     Workflow,
     current_client,
     current_execution,
     task,
 )
-from timeball.client.testing import ImmediateCluster
+from timeball.client.errors import NotFound
+from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 
 @task
@@ -84,6 +87,50 @@ async def test_a_replay_sends_only_the_new_jobs_of_a_batch():
         assert [await job.result() for job in jobs] == [f"sent to {name}" for name in names]
 
     assert sorted(await mails_of(body)) == ["ann", "bob", "eve"]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+async def test_a_replay_does_not_delete_a_schedule_that_was_put_later(exists, caplog):
+    yearly = Cron("0 0 1 1 *")
+
+    async def body(run):
+        if exists:
+            await mail.aput_schedule("news", yearly, "ann")
+        deleted = await mail.adelete_schedule("news")
+        await mail.aput_schedule("news", yearly, "bob")
+        await run.sleep("pause", MINUTE)
+        return deleted
+
+    async with started(body, mail) as execution:
+        assert await execution.result() is exists
+        left = [view.job.payload["args"] async for view in execution.client.schedules()]
+        assert left == [{"to": "bob"}]
+    assert "a replay has" not in caplog.text
+
+
+async def test_a_replay_skips_the_message_to_a_step_whose_workflow_is_gone():
+    @task
+    async def review() -> None:
+        await current_execution().receive("verdict", str)
+
+    @task
+    async def submit() -> str:
+        flow = await Workflow(review.step()).aenqueue()
+        await flow.send_message("verdict", "yes", step="review")
+        await current_execution().receive("end")
+        return flow.id
+
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[submit, review]):
+            job = await submit.aenqueue()
+            await cluster.advance(seconds=5)
+        await cluster.advance(days=8)
+        await job.send_message("end")
+        async with Worker(client, tasks=[submit, review]):
+            workflow_id = await job.result(wait_ms=MINUTE)
+        with pytest.raises(NotFound):
+            await client.workflow(workflow_id)
 
 
 async def test_an_enqueue_whose_arguments_change_is_sent_with_a_warning(caplog):
