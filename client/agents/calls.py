@@ -18,7 +18,7 @@ import inspect
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -32,6 +32,8 @@ from timeball.client.values.annotations import signature_of
 from timeball.client.values.record_defaults import fields_of_record
 
 F = TypeVar("F", bound=Callable[..., Any])
+Numbering = Callable[[ExecutionContext, str], AbstractContextManager[str]]
+"""Surrounds a call, and yields its name with a number."""
 
 _USES_DURABLE_CALLS = "_timeball_uses_durable_calls"
 _MAX_LABEL = 64
@@ -157,24 +159,32 @@ def durable_run() -> ExecutionContext | None:
     return None
 
 
-async def checkpoint(name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+def in_order(run: ExecutionContext, name: str) -> AbstractContextManager[str]:
+    """The `Numbering` of calls that each replay starts in the same order."""
+    return nullcontext(run.next_name(name))
+
+
+async def checkpoint(
+    name: str, function: Callable[[], Awaitable[Any]], numbering: Numbering = in_order
+) -> Any:
     """Make the next checkpoint of this name, or only call the function without a `durable_run`.
 
     Let the function return JSON-compatible data, which the web UI shows as text.
     """
     if (run := durable_run()) is None:
         return await function()
-    with run.unchecked():  # arguments such as the history are large, and hold ids and times
-        call = run.checkpoint(run.next_name(label(name)), function)
-    return await call
+    with numbering(run, label(name)) as numbered:
+        with run.unchecked():  # arguments such as the history are large, and hold ids and times
+            call = run.checkpoint(numbered, function)
+        return await call
 
 
-def checkpoint_sync(name: str, function: Callable[[], Any]) -> Any:
+def checkpoint_sync(name: str, function: Callable[[], Any], numbering: Numbering = in_order) -> Any:
     """Like `checkpoint`, for a plain function."""
     if (run := durable_run()) is None:
         return function()
-    with run.unchecked():
-        return run.sync.checkpoint(run.next_name(label(name)), function)
+    with numbering(run, label(name)) as numbered, run.unchecked():
+        return run.sync.checkpoint(numbered, function)
 
 
 def storable(data: Any) -> Any:

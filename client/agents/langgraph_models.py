@@ -21,6 +21,7 @@ from langgraph.constants import TAG_NOSTREAM
 from pydantic import BaseModel
 
 from timeball.client.agents import calls, runs
+from timeball.client.agents.langgraph_numbers import CallNumbers
 from timeball.client.agents.langgraph_replays import NodeRun
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
@@ -71,6 +72,7 @@ class Place:
     owner: BaseChatModel | BaseTool | None = None
     prompts: set[str] = field(default_factory=set)
     """The digests of what models have been asked here."""
+    numbers: CallNumbers = field(default_factory=CallNumbers)
     sources: tuple[object, ...] = ()
     """The system prompt of an agent, and the middleware that has replaced it."""
     refusal: CheckpointError | None = None
@@ -96,6 +98,7 @@ def entering(place: Place) -> Iterator[None]:
         _PLACE.reset(outer)
     if place.refusal is not None:  # a fallback or a middleware has caught it
         raise place.refusal
+    place.numbers.finish()
 
 
 def text_of(state: object) -> str:
@@ -179,7 +182,7 @@ class _Request:
         self._tokens = calls.TokenStream(None) if TAG_NOSTREAM in config["tags"] else place.tokens
         has_cache = model.cache is not False and (model.cache or get_llm_cache()) is not None
         self.is_streamed = self._tokens.is_open and not has_cache  # `stream` ignores a cache
-        self._model, self._limits = model, place.limits
+        self._model, self._limits, self._numbers = model, place.limits, place.numbers
         self._parts: list[Any] = []
         self._prompt = calls.digest(text_of(prompt))
         place.prompts.add(self._prompt)
@@ -188,7 +191,11 @@ class _Request:
         self._checks = ModelCall(_question_of(prompt, options, self._model_name))
 
     def checkpoint(self, method: Callable[..., Any], call: Callable[[], Any]) -> Any:
-        return method(self._limits, self.name, call, self._model_name, tokens_of)
+        asked = calls.digest(self._prompt, self._model_name)
+        numbering = functools.partial(self._numbers.numbered, prompt=asked)
+        return method(
+            self._limits, self.name, call, self._model_name, tokens_of, numbering=numbering
+        )
 
     @contextmanager
     def sending(self) -> Iterator[BaseChatModel]:

@@ -59,11 +59,12 @@ class ModelLimits:
         model: str,
         count: CountTokens,
         pause_after: Callable[[Exception], timedelta | None] = service_errors.pause_after,
+        numbering: calls.Numbering = calls.in_order,
     ) -> Any:
         """Like `calls.checkpoint`, for a request to the model of this name."""
         if not self or (run := calls.durable_run()) is None:
             self.warn_if_ignored()
-            return await calls.checkpoint(name, request)
+            return await calls.checkpoint(name, request, numbering)
         uses = uses_of(run, self._all, model=model)
         acquisition = run.next_name(_name_before(name))
 
@@ -79,17 +80,22 @@ class ModelLimits:
                 raise
 
         async with await run.acquire(acquisition, *uses) as acquired:
-            stored = await calls.checkpoint(name, call)
+            stored = await calls.checkpoint(name, call, numbering)
             await acquired.settle(*self._real(uses, count(stored)))
         return stored
 
     def checkpoint_sync(
-        self, name: str, request: Callable[[], Any], model: str, count: CountTokens
+        self,
+        name: str,
+        request: Callable[[], Any],
+        model: str,
+        count: CountTokens,
+        numbering: calls.Numbering = calls.in_order,
     ) -> Any:
         """Like `checkpoint`, for a plain function."""
         if not self or (run := calls.durable_run()) is None:
             self.warn_if_ignored()
-            return calls.checkpoint_sync(name, request)
+            return calls.checkpoint_sync(name, request, numbering)
         uses = uses_of(run, self._all, model=model)
         acquisition = run.next_name(_name_before(name))
 
@@ -105,7 +111,7 @@ class ModelLimits:
                 raise
 
         with run.sync.acquire(acquisition, *uses) as acquired:
-            stored = calls.checkpoint_sync(name, call)
+            stored = calls.checkpoint_sync(name, call, numbering)
             acquired.settle(*self._real(uses, count(stored)))
         return stored
 

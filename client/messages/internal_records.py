@@ -38,6 +38,7 @@ SKIP = "$skip-"  # listens for an operator's request to skip a message
 REJECTED = "$rejected-"  # the rejection of a request of the wrong type
 AGENT_ENDED = "$answered-"  # a run of an agent or of a graph's node has ended, with this many calls
 GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has begun
+MODEL_PROMPT = "$asked-"  # the prompts of model calls whose numbers depend on timing
 AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
 ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
 KEPT = "$kept-"  # a reply from before the last restart

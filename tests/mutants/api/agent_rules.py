@@ -89,6 +89,14 @@ RULES = (
         ["test_a_node_cannot_swallow_a_mismatch"],
     ),
     Mutant(
+        "node-skips-a-stored-answer",
+        "A node does not end without an answer that it has skipped.",
+        "client/agents/langgraph_numbers.py::_Series.check_skipped",
+        "self._skipped",
+        "()",
+        ["test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_node"],
+    ),
+    Mutant(
         "agent-takes-the-answer-to-another-question",
         "A stored answer goes only to the question that it answered.",
         "client/agents/questions.py::ModelCall.answer_in",

@@ -29,7 +29,9 @@ from support.agents.langgraph_shop import model_at
 from support.agents.model_server import Call, Refuse, Say
 from timeball.client import (
     CheckpointError,
+    Limit,
     NonRetryable,
+    RateLimit,
     Retry,
     Worker,
     current_execution,
@@ -305,6 +307,54 @@ def test_a_replay_in_another_order_does_not_get_the_wrong_answers(jobs, model, s
     jobs.cluster.run_until_idle()
     assert jobs.job.state() == "dead"
     assert "CheckpointMismatch" in repr(jobs.cluster.errors)
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_concurrent_retries_in_another_order_get_their_own_answers(jobs, model, is_limited):
+    chat, order = durable(model_at(model.url)).with_config(tags=["nostream"]), ["a", "b"]
+
+    async def asks(_):
+        await asyncio.gather(*map(chat.ainvoke, "ab"), return_exceptions=True)
+        retried = await asyncio.gather(*map(chat.ainvoke, order))  # as after random pauses
+        return {"answers": [[x, each.content] for x, each in zip(order, retried, strict=True)]}
+
+    current_sync_client().set_limit("tokens", rate_limit=RateLimit(executions=1_000, per=HOUR))
+    graph = StateGraph(Survey).add_node(asks).add_edge(START, "asks").compile()
+    graph = durable(graph, token_limits=[Limit("tokens").cost(20)] if is_limited else [])
+    model.script += [Refuse(500), Refuse(500), echo, echo]
+    jobs.start(replayed(graph, read=answers), retry=ONCE)
+    order.reverse()
+    assert sorted(jobs.finish()) == [[*x] for x in zip("ab", sorted(model.texts), strict=True)]
+
+
+def test_concurrent_calls_with_equal_prompts_keep_their_answers(jobs, model):
+    chat, seen = durable(model_at(model.url)).with_config(tags=["nostream"]), []
+
+    async def votes(_):
+        early = [await chat.ainvoke("a"), await chat.ainvoke("b")]
+        late = await asyncio.gather(*map(chat.ainvoke, "bb"))
+        seen.append([each.content for each in early + late])
+
+    model.script += [echo] * 4
+    jobs.run(replayed(graph_of(votes)))
+    assert seen[1:] == [seen[0]]
+
+
+def test_a_node_that_skips_a_concurrent_call_is_refused_before_the_next_node(jobs, model, effects):
+    chat, items = durable(model_at(model.url)).with_config(tags=["nostream"]), ["a", "b"]
+
+    async def asks(_):
+        await chat.ainvoke("plan")
+        await asyncio.gather(*map(chat.ainvoke, items))
+
+    async def publishes(_):
+        effects.append(await current_execution().receive("approval", bool))
+
+    builder = StateGraph(Survey).add_sequence([asks, publishes]).add_edge(START, "asks")
+    model.script += [echo] * 3
+    assert jobs.start(replayed(durable(builder.compile())), retry=ONCE) == "suspended"
+    items.remove("a")
+    assert (jobs.send("approval", True), effects) == ("dead", [])
 
 
 def test_a_batch_a_stream_a_router_and_a_tool_in_a_node_are_stored(jobs, model, search, effects):
