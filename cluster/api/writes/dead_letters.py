@@ -47,6 +47,13 @@ _LEFT_ALONE: Final = (
     "children whose parents have handled their failure were left alone (handled_by_parent): to run"
     " one all the same, replay it by its id"
 )
+_REFUSED: Final = {
+    ItemResult.EXPIRED: "dead letters that have expired were left alone (expired): to run one all "
+    "the same, enqueue its job again",
+    ItemResult.KEY_TAKEN: "dead letters whose idempotency key another job now holds were left "
+    "alone (key_taken): purge them, or replay them when that job no longer holds the key",
+}
+"""A response to a filter only counts the letters, so a warning says why some stay dead."""
 
 
 _Propose = Callable[[bool], Awaitable[LettersMoved]]
@@ -182,6 +189,9 @@ async def move_matching(
         return await write.propose(operation)
 
     verdicts = await _until_current(call, write, propose, read)
+    for verdict, warning in _REFUSED.items():
+        if verdict in verdicts:
+            add_warning(call, warning)
     cursor, *deferred_ids = write.context.split(" ")
     return verdicts, cursor or None, deferred_ids
 

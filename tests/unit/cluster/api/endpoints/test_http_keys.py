@@ -108,6 +108,7 @@ async def test_dead_letter_replay_reports_that_another_job_holds_its_key(api) ->
     assert [one["status"] for one in answer.body["results"]] == ["key_taken"]
     matching = (await api.request("POST", "/v1/dead/replay-matching", {})).body
     assert (matching["matched"], matching["moved"]) == (1, 0)
+    assert ["(key_taken)" in warning for warning in matching["warnings"]] == [True]
     await api.request("DELETE", f"/v1/jobs/{other}")
     answer = await api.request("POST", "/v1/dead/replay", named)
     assert [one["status"] for one in answer.body["results"]] == ["replayed"]
