@@ -143,6 +143,7 @@ class Writer(Forwarder):
         self._databases = self._databases or [database]
         outbox = (database.name, await _insert(connection, dialect, rows))
         keys = [row.key for row in rows]
+        await connection.watch_for_commit()
         if self._current is not None and not uses_network(self._current):
             await connection.relay_at_commit(relay_once)
         else:

@@ -120,5 +120,8 @@ class Borrowed:
         """Return the form that `aenqueue` uses."""
         return self
 
+    async def watch_for_commit(self) -> None:
+        """Call this after an insert: warn if the application forgets the commit, if that shows."""
+
     async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
         """In a test, which has no worker: call `relay` after the commit, if there is a hook."""

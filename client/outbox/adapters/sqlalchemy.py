@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -13,7 +14,7 @@ from functools import lru_cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import URL, Connection, Engine, TextClause, text
+from sqlalchemy import URL, Connection, Engine, TextClause, event, text
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import await_only, greenlet_spawn
 
@@ -28,6 +29,8 @@ from timeball.client.outbox.adapters.base import (
 )
 from timeball.client.outbox.table import require_dialect
 from timeball.client.transport.scopes import current_loop
+
+log = logging.getLogger("timeball.outbox")
 
 _names: WeakKeyDictionary[Engine, str] = WeakKeyDictionary()
 
@@ -51,12 +54,48 @@ class _Connection(Borrowed):
     async def driver(self) -> Any:
         return await self._run(lambda connection: connection.connection.driver_connection)
 
+    async def watch_for_commit(self) -> None:
+        session = self._given() if callable(self._given) else self._given  # a scoped session
+        session = getattr(session, "sync_session", session)
+        if hasattr(session, "flush") and not isinstance(session.bind, Connection):
+            if (watch := session.info.get(_CommitWatch)) is None:
+                watch = session.info[_CommitWatch] = _CommitWatch(session)
+            watch.has_rows |= not await self._run(_commits_each_statement)
+
     async def _run(self, function: Callable[[Connection], Any]) -> Any:
         given = self._given
         is_session = hasattr(given, "flush")
         if not self.is_async:
             return function(given.connection() if is_session else given)
         return await (await given.connection() if is_session else given).run_sync(function)
+
+
+class _CommitWatch:
+    """Warns if a session that has rows of the outbox is closed without a commit or a rollback."""
+
+    def __init__(self, session: Any) -> None:
+        self.has_rows = False
+        event.listen(session, "after_commit", self._note_decision)
+        event.listen(session, "after_rollback", self._note_decision)
+        event.listen(session, "after_transaction_end", self._note_end)
+
+    def _note_decision(self, session: Any) -> None:
+        self.has_rows &= session.in_nested_transaction()
+
+    def _note_end(self, _session: Any, transaction: Any) -> None:
+        if transaction.parent is None and self.has_rows:
+            self.has_rows = False
+            if sys.exception() is None:
+                log.warning(
+                    "a session was closed without a commit, so the jobs that were enqueued with "
+                    "using(session) do not exist. Unless an error has caused that, call "
+                    "session.commit() after enqueue, not before"
+                )
+
+
+def _commits_each_statement(connection: Connection) -> bool:
+    driver = connection.connection.dbapi_connection
+    return getattr(driver, "autocommit", False) is True or not getattr(driver, "in_transaction", 1)
 
 
 def borrow(connection: object) -> Borrowed | None:
