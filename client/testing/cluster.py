@@ -362,6 +362,7 @@ class VirtualCluster:
         return await self._run(self._parts()[1].open, within)
 
     async def _run(self, left: Callable[[], list[Execution]], within: timedelta) -> timedelta:
+        check_within(within)
         time, _, _ = self._parts()
         await self._follow_frozen_time()
         clock = asyncio.get_running_loop().time  # the wall clock may be set meanwhile
@@ -393,6 +394,12 @@ def instant_ms(instant: Instant, field: str) -> int:
     if isinstance(instant, datetime):
         return parse_timestamp(instant.isoformat(), field)
     return parse_timestamp(instant, field)
+
+
+def check_within(within: object) -> None:
+    """Refuse a number, whose unit would be a guess."""
+    if not isinstance(within, timedelta):
+        raise TypeError(f"within: expected a timedelta, got {within!r}")
 
 
 def describe_unfinished(executions: list[Execution], now_ms: int, within: timedelta) -> str:

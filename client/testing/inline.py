@@ -20,6 +20,7 @@ from timeball.client.testing.cluster import (
     DAY,
     Instant,
     NotIdle,
+    check_within,
     describe_unfinished,
     total_duration,
 )
@@ -259,6 +260,7 @@ class RecordingCluster:
         await worker.run_until(node.cluster.now_ms + by // _MS, blocking)
 
     async def _run_until_idle(self, within: timedelta, blocking: bool) -> None:
+        check_within(within)
         node, worker = self._parts()
         by_ms = node.cluster.now_ms + within // _MS
         await worker.run_due(blocking)

@@ -340,3 +340,8 @@ def test_the_clusters_work_with_unittest():
 
     result = unittest.TestSuite([Plain("test"), Async("test")]).run(unittest.TestResult())
     assert (result.testsRun, result.errors, result.failures) == (2, [], [])
+
+
+def test_within_is_no_number(timeball_immediate):
+    with pytest.raises(TypeError, match="within: expected a timedelta, got 60"):
+        timeball_immediate.run_until_idle(within=60)
