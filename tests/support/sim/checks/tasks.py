@@ -120,7 +120,8 @@ class TasksChecker:
         self.children: defaultdict[str, dict[str, list[Step]]] = defaultdict(dict)
         """The id and program of each child, by its parent's id."""
         self.had_no_memory: set[str] = set()
-        """The executions that were unfinished while the budget had no room for an append."""
+        """The executions that were unfinished while the budget, or the allowances for the streams
+        of a full queue, had no room for an append."""
         self.first_values: dict[str, list[str]] = {}
         self.last_values: dict[str, list[str]] = {}
         """The names of the values that each execution had when it was created, and ended."""
@@ -241,6 +242,10 @@ class TasksChecker:
             if not quota or counts is None or counts.size <= quota:
                 continue
             self.counts["entries over a quota"] += 1
+            least = self._overdraft_bytes // 2
+            allowances = max(state.memory.free, least) + max(state.memory.limit // 10, least)
+            if counts.size + 2 * _APPEND_BYTES > quota + allowances:
+                self.had_no_memory.update(self.unfinished)
             most = quota + quota // 8 + self._overdraft_bytes  # both margins, and two holders
             most += len(self._let_through & self.unfinished.keys()) * self._overdraft_bytes // 2
             most += self._allowance_of_streams(state, queue, counts.size - quota)
