@@ -244,6 +244,12 @@ class Session:
             self.instruction = instruction
             log.warning("worker %s received instruction: %s", self._name, instruction or "resume")
         if instruction == "terminate" and not self.stopping:
+            log.warning(
+                "worker %s exits. So does any worker that starts with this name within a day, "
+                "until you run `timeball workers resume %s`",
+                self._name,
+                self._name,
+            )
             self.request_stop(self.grace_ms)
 
     def _fail(self, error: BaseException) -> None:

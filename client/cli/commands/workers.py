@@ -58,7 +58,10 @@ def quiet(cli: CliContext, name: str) -> None:
 @click.argument("name")
 @with_client
 def terminate(cli: CliContext, name: str) -> None:
-    """Make worker NAME finish its current jobs and exit, as on SIGTERM."""
+    """Make worker NAME finish its current jobs and exit, as on SIGTERM.
+
+    For a day, a worker that starts with the same name exits too, until `workers resume`.
+    """
     _show_instructed(cli, cli.call(lambda client: client.terminate_worker(name)))
 
 

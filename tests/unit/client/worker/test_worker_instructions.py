@@ -115,7 +115,7 @@ def test_terminate_instruction_drains_the_worker_and_returns(kit, by) -> None:
     kit.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit) -> None:
+def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit, caplog) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
 
@@ -131,6 +131,7 @@ def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit) ->
             assert worker.counts == {"claimed": 1, "released": 1}
 
     kit.run(scenario())
+    assert caplog.text.count("until you run `timeball workers resume ") == 1
 
 
 def test_instruction_calls_send_the_worker_name_and_the_instruction(kit) -> None:
