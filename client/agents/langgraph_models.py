@@ -21,7 +21,7 @@ from langgraph.constants import TAG_NOSTREAM
 from pydantic import BaseModel
 
 from timeball.client.agents import calls, runs
-from timeball.client.agents.langgraph_numbers import CallNumbers
+from timeball.client.agents.langgraph_numbers import CallNumbers, numbers_outside_graphs
 from timeball.client.agents.langgraph_replays import NodeRun
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
@@ -85,7 +85,7 @@ _PLACE: contextvars.ContextVar[Place | None] = contextvars.ContextVar("place", d
 
 def current_place() -> Place:
     """Return where the caller is."""
-    return _PLACE.get() or Place()
+    return _PLACE.get() or Place(numbers=numbers_outside_graphs())
 
 
 @contextmanager

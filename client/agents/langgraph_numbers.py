@@ -1,4 +1,4 @@
-"""Gives each model call of a node the number that it had in earlier runs.
+"""Gives each model call of a node, or of a task without a graph, the number that it had before.
 
 Calls are numbered as they start. The first calls of a node's concurrent branches start in the same
 order in each run, but later ones need not: `with_retry` pauses for a random time, and stored
@@ -16,14 +16,16 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
+from weakref import ref
 
-from timeball.client.agents import runs
+from timeball.client.agents import calls, runs
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import MODEL_PROMPT
 
 _MAX_CHECKPOINTS = 1_000
 """Beyond this, a job records no prompts, because records count toward its own limit."""
+_NOTE = "model calls"
 
 
 class CallNumbers:
@@ -50,6 +52,15 @@ class CallNumbers:
         """Call this when the node or the tool has returned."""
         for series in list(self._series.values()):
             series.check_skipped()
+
+
+def numbers_outside_graphs() -> CallNumbers:
+    """Return those of the running call of the handler, which middleware may call again."""
+    if (run := calls.durable_run()) is None:
+        return CallNumbers()
+    owner = ref(run.start_durable().agent_runs)
+    numbers: dict[object, CallNumbers] = run.notes.setdefault(_NOTE, {})
+    return numbers.setdefault(owner, CallNumbers())
 
 
 class _Series:

@@ -327,6 +327,21 @@ def test_concurrent_retries_in_another_order_get_their_own_answers(jobs, model, 
     assert sorted(jobs.finish()) == [[*x] for x in zip("ab", sorted(model.texts), strict=True)]
 
 
+def test_concurrent_retries_outside_a_graph_get_their_own_answers(jobs, model):
+    chat, order = durable(model_at(model.url)), ["a", "b"]
+
+    async def asks():
+        await asyncio.gather(*map(chat.ainvoke, "ab"), return_exceptions=True)
+        retried = await asyncio.gather(*map(chat.ainvoke, order))
+        await current_execution().sleep("later", HOUR)
+        return [[x, each.content] for x, each in zip(order, retried, strict=True)]
+
+    model.script += [Refuse(500), Refuse(500), echo, echo]
+    jobs.start(asks, retry=ONCE)
+    order.reverse()
+    assert sorted(jobs.finish()) == [[*x] for x in zip("ab", sorted(model.texts), strict=True)]
+
+
 def test_concurrent_calls_with_equal_prompts_keep_their_answers(jobs, model):
     chat, seen = durable(model_at(model.url)).with_config(tags=["nostream"]), []
 
