@@ -255,7 +255,9 @@ class VirtualTime:
                     "if it needs more time than that, call cluster.advance()"
                 )
         passed_us = round((self._now_s + by_s - self._begin_s) * 1_000_000)
-        self._now_s = self._begin_s + passed_us / 1_000_000
+        rounded_s = self._begin_s + passed_us / 1_000_000
+        # anyio sets its timer again for as long as the clock is short of the deadline.
+        self._now_s = rounded_s if rounded_s > self._now_s else self._now_s + by_s
         for work in self._outside:
             if work.is_waiting:
                 work.until_s = real_s() + self._max_freeze_s

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 
+import anyio
 import pytest
 import uvloop
 
@@ -248,3 +249,14 @@ def test_pytest_does_not_collect_the_testing_helper_classes(pytestconfig: pytest
     patterns = pytestconfig.getini("python_classes")
     for kind in (VirtualCluster, Client, TimeStood):
         assert not any(kind.__name__.startswith(pattern) for pattern in patterns)
+
+
+@pytest.mark.timeout(30)
+async def test_a_timer_that_checks_the_clock_ends_between_two_microseconds() -> None:
+    virtual = VirtualTime(1_000, max_freeze_s=0)
+    try:
+        with anyio.move_on_after(1.0000003) as scope:
+            await asyncio.Event().wait()
+        assert (scope.cancelled_caught, virtual.now_ms) == (True, 2_000)
+    finally:
+        virtual.release()
