@@ -269,6 +269,8 @@ class TimeLimit:
                 handle.cancel()
             if self._cancelling is not None and timer.task.uncancel() <= self._cancelling:
                 is_ours = is_ours or isinstance(error, asyncio.CancelledError)
+        if is_ours and error is not None and (failure := self.owner.decision.error) is not None:
+            raise failure  # a branch that ends as cancelled would tell nobody
         if not is_ours or self.owner.decision.is_made:
             return
         if not (self._has_expired or self._interruptions.must_expire(self._key)):

@@ -4,6 +4,7 @@ import asyncio
 import linecache
 import re
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -170,3 +171,24 @@ async def test_a_loop_that_keeps_catching_a_mismatch_is_ended(fallback):
     with pytest.raises(TaskFailed, match="Make the code accept"):
         await result_of(deployed(new_code))
     assert max(passes) == 100
+
+
+async def test_a_mismatch_in_an_expired_block_does_not_end_its_branch_in_silence():
+    async def branch(run, ended):
+        async with run.timeout("limit", timedelta(seconds=1)):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                with suppress(Exception):
+                    await run.checkpoint("quote", new_quote)
+        ended.set()
+
+    async def new_code(run):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch(run, ended := asyncio.Event()))
+            await ended.wait()
+
+    async with started(deployed(new_code)) as execution:
+        await execution.cluster.advance(hours=2)
+        view = await execution.view()
+    assert [x.error_type for x in view.attempts if x.error_type] == ["CheckpointMismatch"] * 2
