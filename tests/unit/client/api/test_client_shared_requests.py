@@ -458,7 +458,9 @@ def test_only_the_main_thread_raises_the_error_of_a_signal_handler(
     assert len(peer.to(ONE)) == SENT_ALONE
 
 
-@pytest.mark.parametrize(("code", "status"), [("no-leader", 503), ("overloaded", 429)])
+@pytest.mark.parametrize(
+    ("code", "status"), [("no-leader", 503), ("overloaded", 429), ("not-caught-up", 503)]
+)
 def test_the_outcome_is_unknown_if_an_interrupted_request_cannot_be_repeated(
     kit, interrupt_sender, code, status, monkeypatch
 ):

@@ -257,7 +257,7 @@ async def test_small_child_of_large_parents_is_not_held_back_for_a_table_like_th
     async with full(64 * MIB, big=64 * KIB) as world:
         await descend.submit(world.client, 2)
         async with Worker(world.client, tasks=[descend]):
-            await world.drain(3, within=timedelta(minutes=1))
+            await world.drain(3, within=timedelta(seconds=4))  # before the last resort helps
 
 
 async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease():
