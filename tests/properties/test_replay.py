@@ -75,7 +75,7 @@ PAUSE_S = 2
 SHIFT_S = 30
 """How long the receive waits during which a deploy shifts them."""
 GIVE_UP_S = 5
-"""How long a replay waits for a recorded call while a branch may be working."""
+"""How long each replay waits for a recorded call while a branch may be working."""
 ASKED = ("request", "first request")
 RECEIVING = (*ASKED, "receive", "first message", "approval")
 CHANGING = ("changing loop", "named loop")
@@ -124,6 +124,7 @@ class InterruptedWorld(World):
         self._pausing: asyncio.Task | None = None
         self.client = None
         self._runs = 0
+        self._began_s: list[float] = []
         self._runs_to_deploy = (0, 1, math.inf)[zlib.crc32(repr((case.seed, fault)).encode()) % 3]
         self._reached_unpatched: set[str] = set()
         self._answers: dict[str, bool] = {}
@@ -161,6 +162,7 @@ class InterruptedWorld(World):
         self._root, self._is_stopping = asyncio.current_task(), False
         self._stored |= self._enqueued  # by the suspension
         self._runs += 1
+        self._began_s.append(asyncio.get_running_loop().time())
         create = run.worker_access.durable
         handover_of, why = create.args[0].handover_of, ("stopping", "paused")[self.seed // 2 % 2]
         writer = create.args[0]._replace(
@@ -319,7 +321,7 @@ class InterruptedWorld(World):
         kinds = {node.kind for node in self.program.walk()}
         if "event" in kinds and kinds & {*CHANGING} and self._runs > 1:
             # The loop has lost its calls, and a branch that waits on a queue might yet make them.
-            ends_s += GIVE_UP_S
+            ends_s += GIVE_UP_S * max(sum(x > ends_s - GIVE_UP_S for x in self._began_s), 1)
         elif has_crashed_in_exit and limit.kind != STORED_LIMIT and _waits_unseen(limit):
             ends_s += UNSEEN_WAIT_S
         if asyncio.get_running_loop().time() > ends_s + 1 + PAUSE_S * bool(self._pausing):
