@@ -495,6 +495,9 @@ class Waits:
         free = [x for x in others if not any(branches.encloses(x, each.task) for each in waiting)]
         if (timer := interruptions.next_to_fire(free)) is None:
             return None
+        inside = [each for each in placed if branches.encloses(timer, each.task)]
+        if interruptions.next_to_fire([timer, *inside]) is not timer:
+            return None  # its block may have ended in time, after that earlier expiry
         end_ms, _ = interruptions.end_of(timer)
         return timer if all(end_ms < each.end_ms for each in waiting) else None
 

@@ -210,3 +210,22 @@ async def test_a_replay_does_not_wait_for_a_call_that_the_expiry_has_caused():
         await execution.result()
         assert not (await execution.view()).warnings
     assert left_s[1] < 1
+
+
+async def test_a_passed_deadline_waits_for_the_stored_expiry_inside_its_block():
+    delays_s = [0, 0, 1]
+
+    async def body(run):
+        async def limited():
+            async with asyncio.timeout(600):
+                is_over = await expires(timeout, 60, partial(run.receive, "never"))
+                return await run.checkpoint("outcome", bool, is_over)
+
+        async def slow():
+            await asyncio.sleep(delays_s.pop(0))
+            await run.checkpoint("slow", int)
+            await run.sleep("long", HOUR)
+
+        return (await asyncio.gather(limited(), slow()))[0]
+
+    assert await result_of(body) is True
