@@ -180,7 +180,7 @@ class InterruptedWorld(World):
         if place in self.messages and self.strikes("late", place):
             self.is_message_due.set()
         if "." in place and place in self.messages and self.strikes("shift", place):
-            self._shifted_after, self._old_steps = self._runs, set(self._begun)
+            self._shifted_after = self._runs
             self.is_message_due.set()
         if self.strikes("pause", place):
             self._pausing = asyncio.Task(self._pause(current_execution()), context=Context())
@@ -276,6 +276,8 @@ class InterruptedWorld(World):
 
     def began(self, effect: str) -> None:
         self._begun.setdefault(effect, set(self._enqueued))
+        if self._runs <= self._shifted_after:
+            self._old_steps.add(effect)
 
     def ended(self, effect: str, is_durable: bool) -> None:
         if is_durable:
