@@ -67,8 +67,8 @@ def is_working(
         if future in seen or future.done() or future in parked:
             continue
         seen.add(future)
-        if waiting_threads and _is_in_executor(future):
-            waiting_threads -= 1
+        if waiting_threads and "asyncio.futures" in map(module_of, _callbacks(future)):
+            waiting_threads -= 1  # it is a call in an executor
         elif not isinstance(future, asyncio.Task):
             members = getattr(future, "_children", None) or joined().get(future)
             if not members or all(each.done() for each in members) or _has_others(members, future):
@@ -131,10 +131,6 @@ def has_other_timers(loop: asyncio.AbstractEventLoop) -> bool:
         return True
     callbacks = (getattr(each, "_callback", None) for each in timers if not each.cancelled())
     return any(not module_of(each).startswith("timeball.client.durable.") for each in callbacks)
-
-
-def _is_in_executor(future: Future) -> bool:
-    return any(module_of(each) == "asyncio.futures" for each in _callbacks(future))
 
 
 def module_of(callback: object) -> str:
