@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
@@ -39,12 +39,19 @@ def _warn_of_dropped_options(name: str, payload: Any, given: Mapping[str, Any]) 
         report_to_test(text)
 
 
+def _log_new_warnings(request: messages.Request, texts: Sequence[str]) -> None:
+    """Log the warnings of a response, except those that were given before the request was sent."""
+    log_warnings([text for text in texts if text not in warnings_for(request)])
+
+
 class TimetableCalls(JobCalls):
     """The methods of `Client` for changing jobs and for recurring schedules.
 
     Every write carries a request id, so a retry after a lost response takes effect once and returns
     the first result.
     """
+
+    _warn_of: Callable[..., None]
 
     @facts.changes()
     async def update_job(
@@ -138,7 +145,9 @@ class TimetableCalls(JobCalls):
             )
         fields["steps"] = None if steps is None else dict(steps)
         put = messages.JobPut(schedule=schedule, payload=payload, **fields)
-        return await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
+        changed = await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
+        self._warn_of(put.queue, changed.queue_lacks)
+        return changed
 
     @facts.reads()
     async def job_by_name(
@@ -204,7 +213,7 @@ class TimetableCalls(JobCalls):
         body = encode_request(request)
         path = f"/v1/jobs/{job_segment(job_id)}/backfill"
         filled = await self._call(HttpCall("POST", path, messages.JobBackfilled, body))
-        log_warnings([one for one in filled.warnings if one not in warnings_for(request)])
+        _log_new_warnings(request, filled.warnings)
         return filled
 
     @facts.reads()
@@ -329,6 +338,7 @@ class TimetableCalls(JobCalls):
         self, method: str, target: str, request: messages.Request, if_version: int | None = None
     ) -> messages.JobChanged:
         path, body = f"/v1/jobs/{target}", encode_request(request)
-        return await self._call(
-            HttpCall(method, path, messages.JobChanged, body, if_version=if_version)
-        )
+        call = HttpCall(method, path, messages.JobChanged, body, if_version=if_version)
+        changed = await self._call(call)
+        _log_new_warnings(request, changed.warnings)
+        return changed

@@ -90,6 +90,8 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
     next_fires: list[str]
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    queue_lacks: tuple[str, ...] = ()
+    """After a put, as in `JobCreated`."""
 
 
 class PauseRequest(Request, frozen=True):

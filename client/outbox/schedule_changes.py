@@ -10,7 +10,7 @@ from timeball.client import errors
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.compatibility.older_servers import lacks_route
-from timeball.client.messages import RowResult, ScheduleChange
+from timeball.client.messages import JobChanged, RowResult, ScheduleChange
 from timeball.client.outbox.adapters.base import Borrowed, Link
 from timeball.client.outbox.sender import Sender
 from timeball.client.outbox.table import NewRow, OutboxTable
@@ -29,9 +29,10 @@ class ScheduleWriter(Writer):
         super().__init__(connection, ())
         self._schedule_change = change
 
-    async def _respond(self, _path: str, body: bytes, /) -> None:
+    async def _respond(self, _path: str, body: bytes, /) -> JobChanged:
         job = msgspec.Raw(body) if body else None
         await self._write([schedule_row(msgspec.structs.replace(self._schedule_change, job=job))])
+        return JobChanged("changed", "", 0, [])
 
 
 async def takes_schedule_rows(client: Client) -> bool:

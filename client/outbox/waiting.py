@@ -51,6 +51,7 @@ def is_test_cluster() -> bool:
 def relay_once(link: Link, client: SyncClient | None = None) -> None:
     """Send the rows that are pending, and release them."""
     sender = Sender(OutboxTable(link), client or current_sync_client())
+    guards.note_outbox(is_relayed=True)
     with guards.holding_jobs():  # an inline task may fail, or write rows of its own
         while sender.send():
             sender.release()

@@ -14,6 +14,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.handlers.context import WorkerAccess
+from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.testing import enqueued as calls
 from timeball.client.testing.catalog import Catalog, Tasks, as_task
 from timeball.client.testing.cluster import (
@@ -110,6 +111,7 @@ class RecordingCluster:
                 spares_named=False,
             )
             redirect.catalog, redirect.worker = self._catalog, worker
+            self._redirect = redirect
             worker.access = WorkerAccess(WORKER, redirect.sync_client, _target(redirect.client))
             stack.enter_context(guards.forbidding())  # for the processes that the test starts
             stack.enter_context(redirect.applied())
@@ -189,6 +191,11 @@ class RecordingCluster:
             self._expect(0, task, args, kwargs)
         elif jobs := self.enqueued():
             raise AssertionError(f"expected no jobs. {calls.format_jobs(jobs, '', {})}")
+        if self._redirect.has_unrelayed_rows:
+            warn_of_mistake(
+                "this check cannot see the jobs that the test wrote to an outbox: call "
+                "outbox.relay() after the transaction has ended, and then check"
+            )
 
     def clear(self) -> None:
         """Leave the jobs so far out of `enqueued` and the assertions. They can still run."""

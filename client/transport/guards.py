@@ -37,6 +37,9 @@ class Route(NamedTuple):
 class Guard:
     """Decides where calls go while it is in `ACTIVE`. This base class refuses them all."""
 
+    has_unrelayed_rows = False
+    """Whether rows were written to an outbox that only the test can relay, and it has not yet."""
+
     def route(self, own: Route, named_by_test: bool) -> Route | None:  # noqa: ARG002
         """Return the route that replaces a client's `own`, or None to leave the decision open."""
         return own._replace(transport=_Refusal(own.policy.nodes.urls))
@@ -72,6 +75,12 @@ def before_wait() -> None:
     """Call the functions in `BEFORE_WAIT`."""
     for notify in BEFORE_WAIT.copy():
         notify()
+
+
+def note_outbox(*, is_relayed: bool) -> None:
+    """Set `Guard.has_unrelayed_rows` of the innermost guard, if there is one."""
+    for guard in ACTIVE[-1:]:
+        guard.has_unrelayed_rows = not is_relayed
 
 
 def holding_jobs() -> AbstractContextManager[None]:

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from timeball.client.transport import guards
+
 _ACTIVE, _IN_TRANSACTION = 1, 2
 """Values of libpq's `PQtransactionStatus`."""
 
@@ -123,5 +125,6 @@ class Borrowed:
     async def watch_for_commit(self) -> None:
         """Call this after an insert: warn if the application forgets the commit, if that shows."""
 
-    async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
+    async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:  # noqa: ARG002
         """In a test, which has no worker: call `relay` after the commit, if there is a hook."""
+        guards.note_outbox(is_relayed=False)

@@ -31,6 +31,7 @@ from timeball.cluster.api.encoding.handler_results import HandlerResult
 from timeball.cluster.api.encoding.masking import unmasked_tags
 from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.endpoints.jobs import queue_lacks
 from timeball.cluster.api.errors.rejections import (
     change_error,
     no_room,
@@ -43,6 +44,7 @@ from timeball.cluster.api.parsing.job_changes import (
     replacement,
     require_own_name,
     require_same_keys,
+    zone_warnings,
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
@@ -118,7 +120,7 @@ async def put_job(call: ApiCall) -> HandlerResult:
         changed = await write.run(lambda: _replace(call, write, body, condition))
         if changed.status in (ChangeStatus.UNKNOWN, ChangeStatus.ENDED):
             raise PreconditionFailed(f"job {name!r} has ended: omit If-Match to create it again")
-    return _render_change(call, changed, body, named=True)
+    return _render_change(call, changed, body, named=True, more_warnings=write.context.splitlines())
 
 
 async def _put(
@@ -129,6 +131,7 @@ async def _put(
     if job is None:
         require_own_name(call, name, body.queue)
     new = parse_put(JobParser(call), body, workflow, job).job
+    write.context = "\n".join(zone_warnings(job, new.timetable))
     return await write.propose(operations.PutJob(name, new, only_new))
 
 
@@ -145,6 +148,7 @@ async def _replace(
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
     new = parse_put(JobParser(call), body, workflow, job).job
+    write.context = "\n".join(zone_warnings(job, new.timetable))
     require_same_keys(call, job, new)
     version = condition.version_of(job, named=True)
     if version is None:
@@ -224,6 +228,7 @@ def _parse_change(
         plan = parse_schedule(body.schedule, "", services.now_ms(), former=job.timetable).settled()
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
+            warnings += zone_warnings(job, plan.timetable)
         elif plan.first_ms:
             given["first_ms"] = plan.first_ms
         else:
@@ -439,7 +444,10 @@ def _render_change(
     if job is not None:
         fires = render_next_fires(job, services.state.executions_of(job), services.now_ms())
     warnings = [*warnings_for(body), *more_warnings]
-    message = messages.JobChanged(status, str(changed.job), changed.version, fires, warnings)
+    lacks: tuple[str, ...] = ()
+    if named and job is not None and job.options.workflow is None:  # steps have their own queues
+        lacks = queue_lacks(services, job)
+    message = messages.JobChanged(status, str(changed.job), changed.version, fires, warnings, lacks)
     etag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
     if status == "created":
         return HandlerResult(message, 201, {"ETag": etag, "Location": f"/v1/jobs/{changed.job}"})

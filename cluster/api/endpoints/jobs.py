@@ -274,11 +274,12 @@ def render_created(
         place,
         warnings or [],
         status is _MERGED,
-        () if stored is None else _queue_lacks(services, stored),
+        () if stored is None else queue_lacks(services, stored),
     )
 
 
-def _queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
+def queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
+    """Return what a job needs and its queue lacks; see `JobCreated.queue_lacks`."""
     lacks: tuple[str, ...] = ()
     if job.queue not in services.state.served and _has_never_had_worker(services, job.queue):
         lacks = ("worker",)

@@ -1,4 +1,4 @@
-"""The calls of recurring jobs against scripted peers on loopback."""
+"""The calls of recurring jobs, mostly against scripted peers on loopback."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from timeball.client import (
     WindowExcluded,
 )
 from timeball.client.messages import JobPut
+from timeball.client.testing import RecordingCluster
 
 CHANGED = {"status": "changed", "job_id": "7", "version": 3, "next_fires": ["2026-01-01T00:00:00Z"]}
 TRIGGERED = {"status": "created", "job_id": "7", "execution_id": "7-5"}
@@ -240,3 +241,24 @@ def test_operation_forbidden_by_the_job_state_raises_conflict(kit) -> None:
                 await client.pause_job("7")
 
     kit.run(scenario())
+
+
+@pytest.mark.parametrize("how", ["put", "conditional put", "update"])
+def test_schedule_that_loses_its_time_zone_is_warned_of(how, caplog):
+    with RecordingCluster() as cluster:
+        client = cluster.client()
+        job = client.put_job("report", schedule=Cron("0 9 * * *", "Europe/Berlin"))
+
+        def change(*cron):
+            if how == "update":
+                client.update_job(job.job_id, schedule=Cron(*cron))
+            else:
+                version = None if how == "put" else client.job(job.job_id).version
+                client.put_job("report", schedule=Cron(*cron), if_version=version)
+
+        change("0 10 * * *", "Europe/Paris")
+        assert caplog.messages == []
+        change("0 11 * * *")
+        change("0 12 * * *")
+    (warning,) = caplog.messages
+    assert "was in Europe/Paris and is now in UTC" in warning

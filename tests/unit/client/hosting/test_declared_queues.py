@@ -14,7 +14,7 @@ from support.raft_harness import virtual
 from timeball.client import App, Every, NewJob, RateLimit, Worker, task
 from timeball.client.api import queues as queue_calls
 from timeball.client.errors import InvalidRequest, PermissionDenied, Unavailable
-from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSettings
+from timeball.client.messages import DeclaredQueue, NewStep, QueueDeclarations, QueueSettings
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.api import routes
@@ -376,3 +376,16 @@ async def test_unserved_queue_is_reported_but_not_logged_in_a_test_cluster(clust
     created = await cluster.client().create_many(jobs)
     assert [each.queue_lacks for each in created] == [(), (), ("worker",)]
     assert warnings(caplog) == []
+
+
+@virtual
+async def test_schedule_in_a_queue_that_no_worker_has_served_is_warned_of(caplog):
+    client, hourly = (await AuthNodes().start()).client(), Every(timedelta(hours=1))
+    client._warn_of = queue_calls.warn_of_queue  # as with a real cluster
+    await run_briefly(client, release())
+    await client.put_job("served", schedule=hourly, queue="imports")
+    await client.put_job("steps", schedule=hourly, steps={"only": NewStep(queue="imports")})
+    assert warnings(caplog) == []
+    await client.put_job("misspelt", schedule=hourly, queue="improts")
+    (warning,) = warnings(caplog)
+    assert "no worker has ever served queue 'improts'" in warning
