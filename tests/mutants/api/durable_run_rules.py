@@ -610,4 +610,28 @@ RULES = (
         "pass",
         ["test_a_shielded_call_that_waits_for_its_turn_ends_when_the_lease_is_lost"],
     ),
+    Mutant(
+        "passed-deadline-overtakes-inner-expiry",
+        "A replay repeats a stored expiry before it fires a passed deadline around that block.",
+        f"{WAITS}._due_timer",
+        "[timer, *inside]",
+        "[timer]",
+        ["test_a_passed_deadline_waits_for_the_stored_expiry_inside_its_block"],
+    ),
+    Mutant(
+        "expired-block-hides-a-mismatch",
+        "An expired block raises the run's error, instead of ending its branch as cancelled.",
+        "client/durable/replay/time_limits.py::TimeLimit._close",
+        "raise failure",
+        "pass",
+        ["test_a_mismatch_in_an_expired_block_does_not_end_its_branch_in_silence"],
+    ),
+    Mutant(
+        "task-of-a-finalizer-is-a-branch",
+        "The task that a finalizer starts is no branch of the handler that it interrupts.",
+        "client/handlers/exits.py::_TaskFactory.__call__",
+        " and not _is_in_finalizer()",
+        "",
+        ["test_the_task_of_a_finalizer_is_no_branch"],
+    ),
 )
