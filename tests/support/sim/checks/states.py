@@ -10,14 +10,14 @@ from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
 from timeball.cluster.state.schema.durable import FOREVER_MS
-from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PutJob, decode_entry
 
 MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 """How many occurrences of a job may wait for one that is active, by its overlap rule."""
 
 
 def find_violations(
-    state: StateMachine, index: int, touched: list[Any], old_overlap_index: int
+    state: StateMachine, index: int, entry: bytes, touched: list[Any], old_overlap_index: int
 ) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`.
 
@@ -25,7 +25,7 @@ def find_violations(
     """
     yield from _leased_at_a_time(state, index, touched)
     for execution in (one for one in touched if isinstance(one, Execution)):
-        if _has_missed_its_cleanup(execution):
+        if _has_missed_its_cleanup(execution) and not _is_put(execution.job, entry):
             yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
         if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
             yield f"held_key: {execution.job.id} is leased while another execution holds its key"
@@ -89,6 +89,17 @@ def _has_missed_its_cleanup(execution: Execution) -> bool:
     return execution.job.options.cleanup_timeout_ms > 0 and not (
         execution.cleans_up or is_warned_of
     )
+
+
+def _is_put(job: Job, entry: bytes) -> bool:
+    """Whether an entry puts a job, which may get its clean-up after a cancel in the same entry."""
+    for operation in decode_entry(entry).operations:
+        inner: Any = operation
+        while hasattr(inner, "operation"):
+            inner = inner.operation
+        if isinstance(inner, PutJob) and job.recurrence and job.recurrence.name == inner.name:
+            return True
+    return False
 
 
 def _takes_a_held_key(state: StateMachine, leased: Execution) -> bool:

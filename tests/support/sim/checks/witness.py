@@ -47,7 +47,9 @@ class Witness(Observer):
         self._run.mixed.checker.applied(index, state, applied)
         if state.level < OVERLAP_WITH_TRIGGERS:
             self._run.old_overlap_index = max(self._run.old_overlap_index, index)
-        lines = list(find_violations(state, index, applied.touched, self._run.old_overlap_index))
+        lines = list(
+            find_violations(state, index, entry, applied.touched, self._run.old_overlap_index)
+        )
         if digest is not None and not sizes_add_up(state):
             lines.append("sizes: the size of the state differs from a recount")
         ahead_ms = state.log_time_ms - self._run._true_ms()
