@@ -50,7 +50,8 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
     assert checked.stdout == "a literal that renumbers all later ones\n", checked.stderr
     assert checked.returncode == 0, checked.stderr
     golden = ("-m", "pytest", "-p", "no:cacheprovider", ROOT / "tests/compatibility/golden")
-    replayed = run(sys.executable, *golden, **unpacked)
+    # This test's timeout is the only one: its phase may get no CPU time for minutes.
+    replayed = run(sys.executable, *golden, "--timeout=0", **unpacked)
     assert replayed.returncode == 0, replayed.stdout
 
 
