@@ -24,7 +24,7 @@ from timeball.client.api.durable import DurableCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.named_limits import LimitCalls
 from timeball.client.api.notifications import NotificationCalls
-from timeball.client.api.queues import QueueCalls, warn_of_queue
+from timeball.client.api.queues import QueueCalls
 from timeball.client.api.rescheduling import RescheduleCalls
 from timeball.client.api.tasks import TaskCalls
 from timeball.client.api.versions import VersionCalls
@@ -220,10 +220,6 @@ class Client(
         if created.queue_lacks:
             self._warn_of(job.queue, created.queue_lacks)
         return created
-
-    def _warn_of(self, queue: str, lacks: tuple[str, ...]) -> None:
-        is_real = self._uses_network and self._route is self._own  # a test need not run a worker
-        warn_of_queue(queue, lacks if is_real else set(lacks) - {"worker"})
 
     async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if job.idempotency_key is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from contextlib import aclosing
 from typing import Any
 
@@ -15,6 +15,7 @@ from timeball.client.api.base import log_warnings, segment
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
+from timeball.client.api.queues import QueueWarnings
 from timeball.client.compatibility.older_servers import needing_durable_tasks
 from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import InvalidRequest, NotFound, TooLarge
@@ -35,14 +36,13 @@ _TRUNCATED = (
 )
 
 
-class DurableCalls(LeaseCalls, ExecutionCalls):
+class DurableCalls(LeaseCalls, ExecutionCalls, QueueWarnings):
     """The methods of `Client` for durable tasks.
 
     They raise `Conflict` if a node of the cluster is too old for them.
     """
 
     _middleware: Sequence[Any]
-    _warn_of: Callable[..., None]
 
     @facts.changes(of_handle=True, takes="message")
     async def send_message(

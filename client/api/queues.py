@@ -75,6 +75,14 @@ def subject_of(result: messages.DeclarationResult) -> str:
     return result.name if result.name.startswith("limit ") else f"queue {result.name}"
 
 
+class QueueWarnings(BaseClient):
+    """For the methods that create jobs, whose responses say what a queue lacks."""
+
+    def _warn_of(self, queue: str, lacks: tuple[str, ...]) -> None:
+        is_real = self._uses_network and self._route is self._own  # a test need not run a worker
+        warn_of_queue(queue, lacks if is_real else set(lacks) - {"worker"})
+
+
 class QueueCalls(BaseClient):
     """The queue methods of `Client`. Every change sets absolute values, so it is safe to retry."""
 

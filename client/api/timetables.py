@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
@@ -13,6 +13,7 @@ from timeball.client.api import facts
 from timeball.client.api.base import job_segment, log_warnings, segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
+from timeball.client.api.queues import QueueWarnings
 from timeball.client.compatibility import older_servers
 from timeball.client.definitions.times import Duration, Time, duration_ms, instant
 from timeball.client.errors import TimeballError
@@ -44,14 +45,12 @@ def _log_new_warnings(request: messages.Request, texts: Sequence[str]) -> None:
     log_warnings([text for text in texts if text not in warnings_for(request)])
 
 
-class TimetableCalls(JobCalls):
+class TimetableCalls(JobCalls, QueueWarnings):
     """The methods of `Client` for changing jobs and for recurring schedules.
 
     Every write carries a request id, so a retry after a lost response takes effect once and returns
     the first result.
     """
-
-    _warn_of: Callable[..., None]
 
     @facts.changes()
     async def update_job(

@@ -32,7 +32,7 @@ class ScheduleWriter(Writer):
     async def _respond(self, _path: str, body: bytes, /) -> JobChanged:
         job = msgspec.Raw(body) if body else None
         await self._write([schedule_row(msgspec.structs.replace(self._schedule_change, job=job))])
-        return JobChanged("changed", "", 0, [])
+        return JobChanged("changed", "", 0, [])  # for `put_job`, which reads its warnings
 
 
 async def takes_schedule_rows(client: Client) -> bool:
