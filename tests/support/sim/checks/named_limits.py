@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from support.sim.checks.entries import unwrapped
 from timeball.client.durable.record.calls import digest_of
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome, limits_of
@@ -131,9 +132,7 @@ class NamedLimitsChecker:
         limits, changed = self.state.limits, Counter[str]()
         rates = {key: self._rate(key) for key in self._ledger}
         for outer, result in pairs:
-            operation = outer
-            while isinstance(operation, operations.Idempotent | operations.Audited):
-                operation = operation.operation
+            operation = unwrapped(outer)
             if not isinstance(operation, _CHANGES):
                 continue
             name, key = operation.name, getattr(operation, "key", None)

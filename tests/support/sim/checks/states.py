@@ -6,9 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from support.sim.checks.entries import unwrapped
 from support.sim.clients.base import DEBOUNCED, DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import FOREVER_MS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PutJob, decode_entry
 
@@ -25,7 +27,7 @@ def find_violations(
     """
     yield from _leased_at_a_time(state, index, touched)
     for execution in (one for one in touched if isinstance(one, Execution)):
-        if _has_missed_its_cleanup(execution) and not _is_put(execution.job, entry):
+        if _has_missed_its_cleanup(execution) and not _may_get_cleanup_later(execution.job, entry):
             yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
         if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
             yield f"held_key: {execution.job.id} is leased while another execution holds its key"
@@ -91,15 +93,15 @@ def _has_missed_its_cleanup(execution: Execution) -> bool:
     )
 
 
-def _is_put(job: Job, entry: bytes) -> bool:
-    """Whether an entry puts a job, which may get its clean-up after a cancel in the same entry."""
-    for operation in decode_entry(entry).operations:
-        inner: Any = operation
-        while hasattr(inner, "operation"):
-            inner = inner.operation
-        if isinstance(inner, PutJob) and job.recurrence and job.recurrence.name == inner.name:
-            return True
-    return False
+def _may_get_cleanup_later(job: Job, entry: bytes) -> bool:
+    """Whether an entry puts a job with a clean-up, after an operation that may cancel its run."""
+    name = job.recurrence and job.recurrence.name
+    return any(
+        isinstance(put, PutJob)
+        and put.name == name
+        and (put.job.options or NO_OPTIONS).cleanup_timeout_ms > 0
+        for put in map(unwrapped, decode_entry(entry).operations[1:])
+    )
 
 
 def _takes_a_held_key(state: StateMachine, leased: Execution) -> bool:
