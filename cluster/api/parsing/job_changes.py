@@ -40,7 +40,7 @@ def zone_warnings(job: Job | None, new: definitions.Timetable | None) -> list[st
     if not former or "UTC" in former or _cron_zones(new) != {"UTC"}:
         return []
     return [
-        f"schedule.time_zone: the schedule was in {', '.join(sorted(former))} and is now in UTC, "
+        f"schedule.time_zone: this moves the schedule from {', '.join(sorted(former))} to UTC, "
         "the default. To keep the time zone, set the schedule again with it"
     ]
 

@@ -29,6 +29,7 @@ from timeball.cluster.api.parsing.job_changes import (
     replacement,
     require_own_name,
     require_same_keys,
+    zone_warnings,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.schedules import describe_timetable
@@ -133,7 +134,7 @@ class Reconciler:
             status,
             changes=changes,
             description=describe_timetable(new.timetable),
-            warnings=parsed.warnings or [],
+            warnings=[*(parsed.warnings or ()), *zone_warnings(job, new.timetable)],
         )
 
     def owned_job(self, name: str, owner: str) -> Job | None:

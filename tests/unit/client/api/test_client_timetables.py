@@ -261,4 +261,4 @@ def test_schedule_that_loses_its_time_zone_is_warned_of(how, caplog):
         change("0 11 * * *")
         change("0 12 * * *")
     (warning,) = caplog.messages
-    assert "was in Europe/Paris and is now in UTC" in warning
+    assert "from Europe/Paris to UTC" in warning
