@@ -119,6 +119,8 @@ class Interruptions:
         self._to_fire: dict[HandlerTimer, str] = {}
         """The timers of `_expired` that have been set again, with the call that names each."""
         self._named: Counter[str] = Counter()
+        self._named_in: dict[HandlerTimer, Task] = {}
+        """While there are expiries to repeat: the branch whose call has named each timer."""
         self._new_cancellations: list[_Cancellation] = []
         self._new_expiries: dict[str, list[str]] = {}
         self._made_after: dict[str, str] = {}
@@ -252,20 +254,30 @@ class Interruptions:
                 old = self._next_name(timer, winner)[1] if winner else ""
                 is_old = DEADLINE + old in self._delivered or self.must_expire(old)
                 self._name(timer, winner if is_old else name)
-            elif self.unfound and self._is_misnamed(timer, name, timers):
+                if self._expired:
+                    self._named_in[timer] = task
+            elif (self.unfound or self._expired) and self._is_misnamed(timer, name, task, timers):
                 self._name(timer, name)
         return timers
 
-    def _is_misnamed(self, timer: HandlerTimer, call: str, timers: Iterable[HandlerTimer]) -> bool:
-        """Whether its deadline is stored under this call, which an earlier run has made first.
+    def _is_misnamed(
+        self, timer: HandlerTimer, call: str, task: Task, timers: Iterable[HandlerTimer]
+    ) -> bool:
+        """Whether it is stored under this call, which an earlier run has made first.
 
         A replay skips enqueues and messages, so the branches of a block may overtake each other.
+        A block without a wait stores only its expiry, which does not say which of several timers
+        has fired.
         """
         is_known = DEADLINE + timer.name in self._table.stored or self.must_expire(timer.name)
         if is_known or timer in self.declared:
             return False
-        key, _ = self._next_name(timer, call)
-        inner = sum(not x.name and self._next_name(x, call)[0] == key for x in timers)
+        key, name = self._next_name(timer, call)
+        alike = [x for x in timers if x not in self.declared and self._next_name(x, call)[0] == key]
+        is_other_branch = self._named_in.get(timer, task) is not task
+        if is_other_branch and len(alike) == 1 and self.must_expire(name):
+            return True
+        inner = sum(not x.name for x in alike)
         return DEADLINE + digest_of(f"{key}/{self._named[key] + inner + 1}") in self.unfound
 
     def _next_name(self, timer: HandlerTimer, call: str) -> tuple[str, str]:

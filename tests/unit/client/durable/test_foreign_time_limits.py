@@ -204,6 +204,47 @@ async def test_a_limit_holds_if_a_skipped_request_changes_its_first_call(limit, 
         assert not (await execution.view()).warnings
 
 
+@pytest.mark.parametrize("limit", LIMITS)
+async def test_a_limit_expires_again_if_a_skipped_request_changes_its_first_checkpoint(limit):
+    async def body(run):
+        async def notify():
+            await double.aenqueue(1)
+            await run.checkpoint("notified", asyncio.sleep, 0)
+
+        async def work():
+            await run.checkpoint("slow", asyncio.sleep, 3_600)
+
+        async def both():
+            await asyncio.gather(notify(), work())
+
+        has_expired = await expires(limit, 60, both)
+        await run.sleep("rest", HOUR)
+        return has_expired
+
+    async with started(body) as execution:
+        assert await execution.result() is True
+        assert not (await execution.view()).warnings
+
+
+async def test_an_outer_limit_does_not_take_the_expiry_of_one_that_a_deploy_removes():
+    async def body(run):
+        async def slow():
+            await run.checkpoint("slow", asyncio.sleep, 3_600)
+
+        async def steps():
+            await run.checkpoint("first", asyncio.sleep, 0)
+            await (expires(LIMITS[0], 60, slow) if execution.elapsed < MINUTE else slow())
+
+        outer.append(await expires(LIMITS[0], 7_200, steps))
+        await run.sleep("rest", HOUR)
+
+    outer = []
+    async with started(body) as execution:
+        await execution.cluster.advance(hours=2)
+        assert outer[0] is False
+        assert True not in outer
+
+
 async def test_a_limit_holds_if_a_deploy_adds_a_checkpoint_before_its_wait():
     async def body(run):
         async def sign():
