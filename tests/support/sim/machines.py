@@ -126,6 +126,7 @@ class Machines:
 
     def on_members(self, name: str, latest: Members, committed: Members) -> None:
         run = self._run
+        run.network.transfers.keep_only(name, latest.names)
         if self.checker.committed(name, committed):
             run.log("members", committed.index, *committed.names, "voters", *committed.voters)
             self.urls[:] = committed.names

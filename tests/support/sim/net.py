@@ -73,7 +73,7 @@ class Network:
         self, loop: SimLoop, rng: random.Random, violated: Callable[[str], None] = _fail
     ) -> None:
         self.loop = loop
-        self._transfers = TransferChecker(violated)
+        self.transfers = TransferChecker(violated)
         self._violated = violated
         self._leaders: dict[int, str] = {}
         """Who has sent entries in each term, including leaders that never commit one."""
@@ -235,7 +235,7 @@ class Network:
                 self._violated(f"leaders: both {leader} and {source.name} lead {message.term}")
         raw = _encode(message)
         conditions, rng = self.between(source.name, target), self.rng
-        self._transfers.sent(source.name, target, epoch, message)
+        self.transfers.sent(source.name, target, epoch, message)
         arrivals = [self.arrival(source.name, target, len(raw) + FRAME_BYTES)]
         parts = int(len(raw) / conditions.bytes_per_s / PART_S)
         if conditions.repetition and rng.random() < conditions.repetition:
@@ -264,7 +264,7 @@ class Network:
             self.messages += 1
             self.checksum = crc32(b"%.6f" % self.loop.time(), crc32(raw, self.checksum))
             message = _decoder.decode(raw)
-            self._transfers.arrived(source, endpoint.name, message)
+            self.transfers.arrived(source, endpoint.name, message)
             endpoint.receiver.on_message(source, message)
 
 

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -31,6 +32,7 @@ from timeball.cluster.state.model.records import (
     Job,
     JobState,
     Origin,
+    origin_of,
     payload_of,
 )
 
@@ -124,6 +126,8 @@ class History:
         self._is_owed = is_owed
         self._latest_ms = latest_ms
         self._jobs: dict[int, Job] = {}
+        self._triggered: dict[str, messages.ExecutionView] = {}
+        """Triggered runs that left memory before their schedule made a run of the same id."""
         self._ends: list[int] = []
         """The entry of everything that counts toward `keep_finished`."""
         self._largest = 0
@@ -186,6 +190,9 @@ class History:
         facts = Facts(job.queue, "" if view is None else view.state, payload, words)
         name = f"{job.id}-{execution.nominal_ms}"
         old = self.records.get(name)
+        was_triggered = old is not None and old.view is not None and old.view.origin == "trigger"
+        if was_triggered and not execution.finished_ms and origin_of(execution) is Origin.TIMETABLE:
+            self._triggered[name] = old.view
         if old is None or (old.facts, old.finished_ms) != (facts, execution.finished_ms):
             self.records[name] = Record(facts, self.index, execution.finished_ms, view)
             if facts.outcome == "dead":
@@ -254,6 +261,13 @@ class History:
             index = self.records[execution_id].index
             yield f"unreadable: {execution_id}, last changed at {index}: {answer.detail}"
         self.counts["reads of removed executions"] += 1
+
+    def judge_listed(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
+        """Like `judge_view`, for a search, which also lists an earlier run of the same id."""
+        earlier = self._triggered.get(found.execution_id)
+        facts = attrgetter("origin", "state", "reason", "finished_at")
+        if earlier is None or facts(found) != facts(earlier):
+            yield from self.judge_view(found, since)
 
     def judge_view(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
         """Check an execution as it was read, unless an entry after `since` has changed it."""

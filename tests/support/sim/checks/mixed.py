@@ -265,6 +265,8 @@ class MixedChecker:
         one = run.execution
         for other in self.runs.values() if run.line and one.job.version == 1 else ():
             its = other.execution
+            if other.id != f"{its.job.id}-{its.nominal_ms}":
+                continue  # it was moved, and is followed under its new id
             is_ahead = other.line == run.line and its.job.id < one.job.id and its.token
             if is_ahead and not (other.was_replayed or run.was_replayed):
                 had_ms = one.finished_ms - (its.finished_ms or one.finished_ms)

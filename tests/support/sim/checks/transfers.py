@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
@@ -38,6 +38,11 @@ class TransferChecker:
                 f" which {target} has not reported missing"
             )
         transfer.sent = message.offset + len(message.data)
+
+    def keep_only(self, source: str, members: Collection[str]) -> None:
+        """A node that is removed and added again is a new member, even on the same connection."""
+        for pair in [x for x in self._transfers if x[0] == source and x[1] not in members]:
+            del self._transfers[pair]
 
     def arrived(self, source: str, target: str, message: Any) -> None:
         transfer = self._transfers.get((target, source))

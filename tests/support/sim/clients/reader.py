@@ -88,7 +88,7 @@ class Reader(Client):
         self._report(history.judge_search(search, pages, since))
         for page in pages:
             for found in page.executions if page.history.state in ("complete", "off") else ():
-                self._report(history.judge_view(found, since))
+                self._report(history.judge_listed(found, since))
         return pages
 
     def _report(self, violations) -> None:

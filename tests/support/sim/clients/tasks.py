@@ -69,7 +69,7 @@ class TaskWorkload:
             self._large_bytes = HUGE_BYTES
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._settings_bytes = 80_000 + 30_000 * plan.mixed
-        """More than the limits, rules and declarations of all clients, which stay to the end."""
+        """An estimate of the limits, rules and declarations of all clients, which stay."""
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
         self._related = RelatedRuns(self, plan.seed)
@@ -282,8 +282,17 @@ class TaskWorkload:
             except _TEMPORARY as error:
                 if loop.time() < ends_s:
                     continue
-                self.around.violated(f"task_other_queue: {PLAIN} still takes no job: {error}")
+                if not self._is_full_of_settings():
+                    self.around.violated(f"task_other_queue: {PLAIN} still takes no job: {error}")
             return
+
+    def _is_full_of_settings(self) -> bool:
+        """Whether the settings exceed their estimate, and with retention's half fill the budget."""
+        store, memory = self.checker.state._store, self.checker.state.memory
+        remembered = (store.keys, store.requests, store.claims, store.receipts, store.outbox)
+        settings_bytes = memory.other - sum(each.size for each in remembered)
+        room_bytes = memory.new_work_limit - memory.retention_limit
+        return settings_bytes > max(self._settings_bytes, room_bytes)
 
 
 class WorkerHost:
