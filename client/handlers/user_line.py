@@ -41,6 +41,8 @@ def _frames(
     stack = (frame for frame, _ in walk_stack(sys._getframe()))
     yield from takewhile(lambda frame: _package_of(frame) != "asyncio", stack)
     task = asyncio.current_task() if current_loop() else handler_task
+    if task is not None and current_loop() is None:
+        yield from _running(task.get_coro())
     while task is not None:
         yield from reversed(list(_awaiting(task.get_coro())))
         task = origin.parent() if (origin := ORIGINS.get(task)) else None
@@ -48,6 +50,18 @@ def _frames(
     if thread and (innermost := sys._current_frames().get(thread.ident or 0)):
         yield from (frame for frame, _ in walk_stack(innermost))
         del innermost  # it may be this frame, and that cycle would keep the values of the handler
+
+
+def _running(coroutine: Any) -> list[FrameType]:
+    """Return the frames of a task that has yet to yield, after it has given this thread work."""
+    if getattr(coroutine, "cr_running", False):
+        outermost = coroutine.cr_frame
+        for ident in sys._current_frames().keys() - {threading.get_ident()}:
+            innermost = sys._current_frames().get(ident)
+            frames = [frame for frame, _ in walk_stack(innermost)] if innermost else []
+            if outermost in frames:
+                return frames[: frames.index(outermost) + 1]
+    return []
 
 
 def _awaiting(coroutine: Any) -> Iterator[FrameType]:

@@ -3,6 +3,7 @@
 import asyncio
 import linecache
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 
@@ -102,7 +103,12 @@ async def in_a_thread(run):
     await asyncio.to_thread(run.sync.checkpoint, "quote", new_quote)
 
 
-@pytest.mark.parametrize("new_code", [directly, in_a_branch, in_a_thread])
+async def before_the_task_yields(run):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run.sync.checkpoint, "quote", new_quote).result(timeout=10)
+
+
+@pytest.mark.parametrize("new_code", [directly, in_a_branch, in_a_thread, before_the_task_yields])
 async def test_a_mismatch_names_the_line_and_the_remedy(new_code):
     with pytest.raises(TaskFailed, match=r"\.py:\d+: .*Make the code accept") as raised:
         await result_of(deployed(new_code))
