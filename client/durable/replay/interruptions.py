@@ -266,19 +266,21 @@ class Interruptions:
         """Whether it is stored under this call, which an earlier run has made first.
 
         A replay skips enqueues and messages, so the branches of a block may overtake each other.
-        A block without a wait stores only its expiry, which does not say which of several timers
-        has fired.
+        A block without a wait stores only its expiry, which names the timer by its place among
+        those that got a name from one call. That place is certain only if this branch has named
+        none of the remaining timers, and is not about to.
         """
         is_known = DEADLINE + timer.name in self._table.stored or self.must_expire(timer.name)
         if is_known or timer in self.declared:
             return False
-        key, name = self._next_name(timer, call)
+        key = self._next_name(timer, call)[0]
         alike = [x for x in timers if x not in self.declared and self._next_name(x, call)[0] == key]
-        is_other_branch = self._named_in.get(timer, task) is not task
-        if is_other_branch and len(alike) == 1 and self.must_expire(name):
+        names = [digest_of(f"{key}/{self._named[key] + n + 1}") for n in range(len(alike))]
+        remaining = alike[alike.index(timer) :]
+        is_overtaken = all(self._named_in.get(x, task) is not task for x in remaining)
+        if is_overtaken and any(map(self.must_expire, names[: len(remaining)])):
             return True
-        inner = sum(not x.name for x in alike)
-        return DEADLINE + digest_of(f"{key}/{self._named[key] + inner + 1}") in self.unfound
+        return DEADLINE + names[sum(not x.name for x in alike)] in self.unfound
 
     def _next_name(self, timer: HandlerTimer, call: str) -> tuple[str, str]:
         key = f"{call}/{timer.callback_name}"

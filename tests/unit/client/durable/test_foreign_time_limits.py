@@ -3,12 +3,13 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
+from itertools import permutations
 
 import pytest
 
 from support.tasks.durable import double
 from support.tasks.replays import HOUR, MINUTE, started
-from support.tasks.time_limits import LIMITS, expires, stored_limit
+from support.tasks.time_limits import LIMITS, expires, move_on_after, stored_limit, timeout
 from timeball.client import Worker, current_execution, task
 
 SECOND = timedelta(seconds=1)
@@ -224,6 +225,61 @@ async def test_a_limit_expires_again_if_a_skipped_request_changes_its_first_chec
     async with started(body) as execution:
         assert await execution.result() is True
         assert not (await execution.view()).warnings
+
+
+@pytest.mark.parametrize("limit", [timeout, move_on_after])
+@pytest.mark.parametrize(
+    "names",
+    [*permutations(["outer", "inner", "branch"], 2), *permutations(["outer", "inner", "branch"])],
+)
+async def test_the_same_one_of_nested_limits_expires_if_branches_overtake(limit, names):
+    """Only the limits in `names` are set, and the first is the shortest."""
+
+    async def body(run):
+        expired = []
+
+        async def limited(name, block):
+            if name not in names:
+                await block()
+            elif await expires(limit, 60 * (1 + names.index(name)), block):
+                expired.append(name)
+
+        async def notify():
+            await double.aenqueue(1)
+            await run.checkpoint("notified", asyncio.sleep, 0)
+
+        async def work():
+            await run.checkpoint("slow", asyncio.sleep, 3_600)
+
+        async def both():
+            await asyncio.gather(notify(), limited("branch", work))
+
+        await limited("outer", lambda: limited("inner", both))
+        await run.sleep("rest", HOUR)
+        return expired
+
+    async with started(body) as execution:
+        assert await execution.result() == [names[0]]
+        assert execution.elapsed < HOUR + 70 * SECOND
+        assert not (await execution.view()).warnings
+
+
+async def test_a_limit_that_a_branch_has_named_leaves_an_inner_one_its_expiry():
+    async def body(run):
+        async def slow():
+            await run.checkpoint("slow", asyncio.sleep, 3_600)
+
+        async def steps():
+            await asyncio.gather(run.checkpoint("first", asyncio.sleep, 0))
+            inner.append(await expires(LIMITS[0], 60, slow))
+
+        inner = []
+        outer = await expires(LIMITS[0], 7_200, steps)
+        await run.sleep("rest", HOUR)
+        return [outer, *inner]
+
+    async with started(body) as execution:
+        assert await execution.result() == [False, True]
 
 
 async def test_an_outer_limit_does_not_take_the_expiry_of_one_that_a_deploy_removes():
