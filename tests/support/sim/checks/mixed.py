@@ -62,6 +62,11 @@ class Tracked:
         return str(self.execution.job.id)
 
     @property
+    def current_id(self) -> str:
+        """It differs from `id` if the execution was moved, and is followed under its new id."""
+        return f"{self.execution.job.id}-{self.execution.nominal_ms}"
+
+    @property
     def payload(self) -> Any:
         packed = payload_of(self.execution)
         return msgspec.msgpack.decode(packed) if packed else None
@@ -265,8 +270,8 @@ class MixedChecker:
         one = run.execution
         for other in self.runs.values() if run.line and one.job.version == 1 else ():
             its = other.execution
-            if other.id != f"{its.job.id}-{its.nominal_ms}":
-                continue  # it was moved, and is followed under its new id
+            if other.id != other.current_id:
+                continue
             is_ahead = other.line == run.line and its.job.id < one.job.id and its.token
             if is_ahead and not (other.was_replayed or run.was_replayed):
                 had_ms = one.finished_ms - (its.finished_ms or one.finished_ms)

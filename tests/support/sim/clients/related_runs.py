@@ -49,8 +49,9 @@ class RelatedRuns:
         run, is_deployed = current_execution(), self._around.loop.time() >= self._deployed_s
         answer = is_deployed and await run.patched(name)
         self._checker.counts[f"patches {answer}"] += is_deployed
-        with run.unchecked():
-            stored = await run.checkpoint(name, _echo, answer)
+        # This deploy replaces no process. An unchecked call could therefore get a value that the
+        # old code has computed, and that the worker has kept for lack of room.
+        stored = await run.checkpoint(name, _echo, answer)
         return None if stored is answer else f"patched was {stored}, and is {answer}"
 
     async def _wait(self, name: str) -> str | None:

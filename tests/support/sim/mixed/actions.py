@@ -191,7 +191,7 @@ class Operator:
 
     async def act_replay_from(self) -> None:
         run = self._dead()
-        run.is_rewound = True
+        self._checker.runs[run.current_id].is_rewound = True
         await self._client.replay([run.id], from_checkpoint=self._checkpoint_of(run))
 
     async def act_purge(self) -> None:
