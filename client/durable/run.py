@@ -344,6 +344,10 @@ class DurableRun:
         if not (self._decision.has_ended or self._decision.is_made):
             self._call_runner.cleanup.cancel_early(task)
 
+    def skip_replay(self) -> NoReturn:
+        """Raise the cancellation at the start of a clean-up that has nothing to replay."""
+        self._call_runner.cleanup.raise_now(current_loop() is None)
+
     async def drain(self, outcome: object) -> None:
         """Let the checkpoints and items that the handler has left in flight be stored."""
         self._decision.end()

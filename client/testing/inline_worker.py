@@ -275,7 +275,8 @@ class InlineWorker:
         first = jobs[0].delivery
         if not isinstance(self._catalog.find(first.queue, first.task), BatchTask):
             return
-        part, search = jobs, BatchSearch[ExecutionContext](first.token)
+        part = [job for job in jobs if not job.cleaning_up]
+        search = BatchSearch[ExecutionContext](first.token)
         while part:  # without pauses, because the clock stands still
             call = ExecutionContext(call_delivery(part[0].delivery))
             begin_call(call, part, search.is_last_call)

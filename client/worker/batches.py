@@ -41,8 +41,8 @@ def with_calls(leases: list[Lease], batch_tasks: Container[str]) -> list[Lease]:
     growing: dict[object, list[Lease]] = {}
     stored_bytes: dict[object, int] = {}
     for lease in leases:
-        delivery = lease.delivery
-        if (batch := delivery.batch) is None or delivery.task not in batch_tasks:
+        delivery, batch = lease.delivery, lease.delivery.batch
+        if batch is None or delivery.task not in batch_tasks or lease.context.cleaning_up:
             groups.append([lease])
             continue
         key = (delivery.task, batch, delivery.batch_group, delivery.timeout_ms)

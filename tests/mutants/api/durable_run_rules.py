@@ -499,6 +499,22 @@ RULES = (
         ["test_no_step_begins_after_a_checkpoint_that_was_stored_after_the_cancel"],
     ),
     Mutant(
+        "cleanup-calls-a-batch-function",
+        "The clean-up of a cancelled job does not call its batch function.",
+        "client/tasks/batch.py::_job_to_run",
+        "job.start_durable().skip_replay()",
+        "pass",
+        ["test_a_batch_function_is_not_called_for_a_cancelled_continuation"],
+    ),
+    Mutant(
+        "cleanup-joins-a-batch",
+        "A cancelled job does not join the call of other jobs.",
+        "client/worker/batches.py::with_calls",
+        " or lease.context.cleaning_up",
+        "",
+        ["test_a_batch_function_is_not_called_for_a_cancelled_continuation"],
+    ),
+    Mutant(
         "first-checkpoint-skips-the-cleanup",
         "A task that is cancelled in its first checkpoint still cleans up.",
         "client/durable/replay/cleanup.py::CleanupPoint.store_interrupted",

@@ -17,7 +17,7 @@ from timeball.client import (
     current_execution,
     task,
 )
-from timeball.client.testing import ImmediateCluster, VirtualCluster
+from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.state.schema import feature_levels
 
 HOUR = timedelta(hours=1)
@@ -288,3 +288,55 @@ async def test_a_run_continues_from_a_time_limit_with_a_new_one(limit):
         with pytest.raises(Conflict, match="name the first checkpoint inside the block"):
             await continued.continue_from(limit)
         assert await (await continued.continue_from("remind")).result() == "ann"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("cancelled", [1, 2])
+async def test_a_batch_function_is_not_called_for_a_cancelled_continuation(is_async, cancelled):
+    app, called = App("shop"), []
+
+    def index(numbers: list[int]) -> list[Exception]:
+        called.extend(numbers)
+        return [NonRetryable("the index is down") for _ in numbers]
+
+    async def index_async(numbers: list[int]) -> list[Exception]:
+        return index(numbers)
+
+    batched = app.batch(size=10, wait=timedelta(seconds=1), cleanup_timeout=HOUR)(
+        index_async if is_async else index
+    )
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[batched]):
+            jobs = [await batched.submit(client, number) for number in range(4)]
+            for job in jobs:
+                await died(job)
+            await client.pause_queue("default")
+            continued = [await job.continue_from() for job in jobs]
+            for job in continued[:cancelled]:
+                await job.cancel()
+            called.clear()
+            await client.resume_queue("default")
+            await asyncio.sleep(10)
+            assert sorted(called) == list(range(cancelled, 4))
+            for job in continued[:cancelled]:
+                view = await client.execution(job.id)
+                assert (view.state, view.reason, view.warnings or None) == ("cancelled", "", None)
+
+
+def test_an_inline_batch_leaves_out_a_cancelled_continuation():
+    called = []
+
+    @App("shop").batch(size=10, wait=timedelta(seconds=1), cleanup_timeout=HOUR)
+    def index(numbers: list[int]) -> None:
+        called.extend(numbers)
+
+    with RecordingCluster() as cluster:
+        jobs = [index.enqueue(number) for number in range(3)]
+        for job in jobs:
+            job.cancel()
+        continued = [job.continue_from() for job in jobs]
+        continued[0].cancel()
+        cluster.run_due()
+        assert sorted(called) == [1, 2]
+        assert [job.state() for job in continued] == ["cancelled", "succeeded", "succeeded"]
