@@ -197,7 +197,8 @@ class CallRunner:
         self.agent_runs.note_outcome(call.name)
         self.receives.note_outcome(call)
         while isinstance(call, RequestCall) and call.queue_rejection(self._table):
-            await self._store_facts(call.name, blocking)
+            if not call.is_rejected(self._table):  # a write would hold a replay back in a race
+                await self._store_facts(call.name, blocking)
             await self._finish([call := call.next_message()], blocking)
         if not self.cleanup.is_due and (renewal := self.acquisitions.renewal_if_last(call)):
             await self._finish([renewal], blocking, then=_go_on)

@@ -499,6 +499,14 @@ RULES = (
         ["test_no_step_begins_after_a_checkpoint_that_was_stored_after_the_cancel"],
     ),
     Mutant(
+        "stored-rejection-delays-a-replay",
+        "A replay passes a stored rejection without a write, so its branch keeps its place.",
+        "client/durable/methods/call_runner.py::CallRunner.perform",
+        "not call.is_rejected(self._table)",
+        "True",
+        ["test_a_rejected_request_does_not_change_the_winner_after_a_deploy"],
+    ),
+    Mutant(
         "cleanup-calls-a-batch-function",
         "The clean-up of a cancelled job does not call its batch function.",
         "client/tasks/batch.py::_job_to_run",

@@ -200,6 +200,29 @@ async def test_a_replay_gives_up_on_a_removed_call_before_a_time_limit(rests, li
     assert took[1] == pytest.approx(0 if rests else min(limit_s / 2, 5), abs=0.01)
 
 
+async def test_a_rejected_request_does_not_change_the_winner_after_a_deploy():
+    """The replay has given up on the removed call, and has the answer of a patch to store."""
+    orders = []
+
+    async def body(run):
+        async def answer():
+            await (await run.receive_request("question", str)).reply("yes")
+
+        if orders:
+            await run.patched("new code")
+        other = asyncio.sleep(10) if orders else run.checkpoint("removed", after, 0, "")
+        race = order_of(asked=answer(), slow=run.checkpoint("slow", after, 2, ""))
+        orders.append((await asyncio.gather(other, race))[1])
+        await run.sleep("pause", HOUR)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=1)
+        await execution.job.send_message("question", 7, message_id="wrong type")
+        await execution.job.send_message("question", "ready?", message_id="right type")
+        await execution.result()
+    assert orders == [[["asked"], ["slow"]]] * 2
+
+
 async def test_a_dead_letter_tries_its_failed_child_again_although_the_order_was_stored():
     runs = Counter()
 
