@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -33,6 +34,9 @@ class SharedConnections:
     def __init__(self) -> None:
         self._connections = connections.all()
         self._lock = threading.Lock()
+        for each in self._connections:
+            if each.vendor == "sqlite" and _own_statement not in each.execute_wrappers:
+                each.execute_wrappers.insert(0, _own_statement)  # Django removes the last one
 
     def lend_to(self, task: Task[..., Any]) -> Task[..., Any]:
         """Return a copy of a task that uses those which are in a transaction when it starts."""
@@ -71,6 +75,19 @@ class SharedConnections:
                 return await function(context)
             finally:
                 await sync_to_async(borrowed.close)()
+
+
+def _own_statement(
+    execute: Callable[..., object], sql: str, params: object, many: bool, context: dict[str, Any]
+) -> object:
+    """Give each thread its own text of a query, and so its own prepared statement.
+
+    `sqlite3` caches statements by their text. Since Python 3.12, two threads can get the same one,
+    and then read wrong rows or none.
+    """
+    if context["connection"].allow_thread_sharing:
+        sql = f"{sql}\n-- thread {threading.get_ident()}"
+    return execute(sql, params, many, context)
 
 
 @functools.cache

@@ -7,6 +7,7 @@ import sys
 import unittest
 import unittest.mock
 import warnings
+from datetime import timedelta
 from functools import partial
 
 import django
@@ -209,6 +210,21 @@ class InTransaction(TestCase):
                 for result in results:
                     result.refresh()
                     assert (result.return_value, result.errors) == ([before, before + 1], [])
+
+    def test_tasks_that_run_the_same_query_at_once_get_their_rows(self):
+        def read_rows() -> list[int]:
+            with connection.cursor() as cursor:
+                query = f"SELECT id FROM {Row._meta.db_table} WHERE app_label = 'shop';"
+                return sorted({len(cursor.execute(query).fetchall()) for _ in range(2_000)})
+
+        @App("readers").task
+        async def read() -> list[int]:
+            assert current_execution().attempt == 1
+            return await sync_to_async(read_rows)()
+
+        with SyncVirtualCluster(tasks=[read], patience_s=100):
+            jobs = [read.with_options(delay=timedelta(seconds=1)).enqueue() for _ in range(4)]
+            assert [job.result() for job in jobs] == 4 * [[1]]
 
     def test_django_task_with_unknown_arguments_waits_for_other_code(self):
         with SyncVirtualCluster(tasks=[count_later], patience_s=100) as cluster:
