@@ -336,7 +336,8 @@ def test_an_inline_batch_leaves_out_a_cancelled_continuation():
         for job in jobs:
             job.cancel()
         continued = [job.continue_from() for job in jobs]
-        continued[0].cancel()
+        for job in continued[:2]:
+            job.cancel()
         cluster.run_due()
-        assert sorted(called) == [1, 2]
-        assert [job.state() for job in continued] == ["cancelled", "succeeded", "succeeded"]
+        assert called == [2]
+        assert [job.state() for job in continued] == ["cancelled", "cancelled", "succeeded"]
