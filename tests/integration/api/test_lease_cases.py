@@ -21,6 +21,8 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 LEASE_LOST = (409, "urn:timeball:problem:lease-lost")
+APPLIED = ("accepted", "duplicate")
+"""The client repeats a report that is slow."""
 LONG_LEASE_MS = 600_000
 CLAIMS_THEN_HANGS = """
 import asyncio, sys
@@ -96,13 +98,13 @@ async def test_requests_with_an_expired_lease_are_rejected_and_change_nothing(
         assert await client.execution(first.execution_id, consistency="strong") == before
         await cluster.kill(await cluster.leader())
         (released,) = await client.release([Hold(second.execution_id, second.token)])
-        assert released.verdict == "accepted"
+        assert released.verdict in APPLIED
         third = await claim(client, "zombies")
         assert third.token > second.token
         (late,) = await client.complete([Success(first.execution_id, first.token)])
         assert late.verdict == "stale"
         (done,) = await client.complete([Success(third.execution_id, third.token)])
-        assert done.verdict == "accepted"
+        assert done.verdict in APPLIED
 
 
 async def test_completion_with_a_lost_response_can_be_retried_on_any_node(

@@ -47,7 +47,9 @@ async def run_a_full_execution(client, value):
     claimed = await client.claim(worker="w", queue="work", wait_ms=60_000, lease_ms=HOUR_MS)
     run = Run(client, *claimed.executions)
     for number in range(CHECKPOINTS):
-        assert (await run.write(f"step-{number}", value=value())).verdict == "accepted"
+        written = await run.write(f"step-{number}", value=(sent := value()))
+        if written.verdict != "accepted":  # the client repeats a write that is slow
+            assert (written.verdict, written.checkpoint.value) == ("duplicate", sent)
     await run.complete(result := value())
     return {run.id: result}
 
