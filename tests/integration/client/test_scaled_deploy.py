@@ -60,9 +60,8 @@ class Shop:
         if self.is_open and self.deployed:
             self.orders += [await self.client.enqueue_task("order") for _ in range(2)]
         versions = await self.client.versions()
-        for view in versions:
-            if view.draining and not view.runs:
-                self.deployed.discard(int(view.name[-1]))  # it is drained, so it stops for good
+        # A drained version stops for good. It is not listed once its workers have stopped.
+        self.deployed &= {int(x.name[-1]) for x in versions if x.runs or not x.draining}
         for release in LIMITS:
             slots = await self.client.queue_slots("default", version=f"shop@{release}")
             await self.scale(release, slots.usable_slots)
@@ -126,6 +125,7 @@ class Shop:
     async def scale_to_zero(self):
         self.is_open = False
         await self.until(lambda: not self.workers)
+        await self.tick()  # a run may have ended after the last tick had read the versions
 
 
 @pytest.mark.slow
