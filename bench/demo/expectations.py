@@ -16,11 +16,10 @@ from timeball.bench.verify.history import (
     Delivered,
     HandlerStarted,
     JobAcknowledged,
-    LeaderObserved,
     ProcessSignalled,
     ReplayAcknowledged,
 )
-from timeball.bench.verify.metrics import failover_gap, leader_kills
+from timeball.bench.verify.metrics import leader_kills, next_leader
 from timeball.bench.verify.run import Run
 from timeball.client.messages import ExecutionView
 
@@ -123,15 +122,14 @@ def _cancelled(run: Run) -> tuple[bool, str]:
 
 def _leader_killed(run: Run) -> tuple[bool, str]:
     for kill in leader_kills(run):
-        leaders = [s for s in run.of(LeaderObserved) if s.at_us > kill.at_us]
-        gap = failover_gap(run, kill)
-        if not leaders or gap is None:
+        leader = next_leader(run, kill)
+        if leader is None:
             return False, f"{kill.process} died and no node took over"
-        start, end = gap
+        start, end = kill.at_us, leader.at_us
         due = [d for d in run.of(Delivered) if start <= d.due_ms * 1000 <= end]
         seen = (
-            f"{kill.process} died, {leaders[0].leader} leads term {leaders[0].term}; {len(due)} "
-            f"executions became due in the {(end - start) // 1000} ms gap"
+            f"{kill.process} died, {leader.leader} leads term {leader.term}; {len(due)} "
+            f"executions became due in those {(end - start) // 1000} ms"
         )
         return len(due) >= LOAD_OVER_FAILOVER, seen
     return False, "no leader was killed"

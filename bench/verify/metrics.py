@@ -89,7 +89,7 @@ def measure(run: Run) -> Figures:
         dead=len(_dead(run)),
         replayed=sum(replay.status == "replayed" for replay in run.of(ReplayAcknowledged)),
         cancelled=len(run.cancels),
-        failovers=sum(_succeeded_by(run, kill) is not None for kill in kills),
+        failovers=sum(next_leader(run, kill) is not None for kill in kills),
         failover_gap_ms=max((_ms(end - start) for start, end in gaps), default=None),
         fire_lag_ms=lag_of(first),
         fire_lag_steady_ms=lag_of(steady),
@@ -119,7 +119,7 @@ def leader_kills(run: Run) -> list[ProcessSignalled]:
     return [s for s in run.of(ProcessSignalled) if s.signal == "kill" and s.led]
 
 
-def _succeeded_by(run: Run, kill: ProcessSignalled) -> LeaderObserved | None:
+def next_leader(run: Run, kill: ProcessSignalled) -> LeaderObserved | None:
     """The next leader seen, of a higher term than any before the kill."""
     seen = run.of(LeaderObserved)
     before = max((s.term for s in seen if s.at_us <= kill.at_us), default=0)
