@@ -19,7 +19,7 @@ from timeball.bench.verify.history import (
     ProcessSignalled,
     ReplayAcknowledged,
 )
-from timeball.bench.verify.metrics import leader_kills, next_leader
+from timeball.bench.verify.metrics import failover_gap, leader_kills, next_leader
 from timeball.bench.verify.run import Run
 from timeball.client.messages import ExecutionView
 
@@ -123,13 +123,15 @@ def _cancelled(run: Run) -> tuple[bool, str]:
 def _leader_killed(run: Run) -> tuple[bool, str]:
     for kill in leader_kills(run):
         leader = next_leader(run, kill)
-        if leader is None:
+        # A pause that begins after the next leader was seen may come after the load has ended.
+        gap = failover_gap(run, kill, leader.at_us - kill.at_us) if leader else None
+        if leader is None or gap is None:
             return False, f"{kill.process} died and no node took over"
-        start, end = kill.at_us, leader.at_us
+        start, end = gap
         due = [d for d in run.of(Delivered) if start <= d.due_ms * 1000 <= end]
         seen = (
             f"{kill.process} died, {leader.leader} leads term {leader.term}; {len(due)} "
-            f"executions became due in those {(end - start) // 1000} ms"
+            f"executions became due in the {(end - start) // 1000} ms gap"
         )
         return len(due) >= LOAD_OVER_FAILOVER, seen
     return False, "no leader was killed"

@@ -126,22 +126,30 @@ def next_leader(run: Run, kill: ProcessSignalled) -> LeaderObserved | None:
     return next((s for s in seen if s.at_us > kill.at_us and s.term > before), None)
 
 
-def failover_gap(run: Run, kill: ProcessSignalled) -> tuple[int, int] | None:
+def failover_gap(
+    run: Run, kill: ProcessSignalled, within_us: int = FAILOVER_SEARCH_MS * 1000
+) -> tuple[int, int] | None:
     """The longest silence between two deliveries around a leader's death, epoch microseconds.
 
     Work is due all the time, so the silence is the time without a leader as workers see
     it: from the last grant of the old one to the first of the next, with everything that
     lies between. None when nothing was delivered after the kill.
     """
-    return longest_silence(sorted(delivery.at_us for delivery in run.of(Delivered)), kill.at_us)
+    arrivals_us = sorted(delivery.at_us for delivery in run.of(Delivered))
+    return longest_silence(arrivals_us, kill.at_us, within_us)
 
 
-def longest_silence(arrivals_us: Sequence[int], kill_us: int) -> tuple[int, int] | None:
-    """Return the two successive arrivals around a kill that are furthest apart."""
+def longest_silence(
+    arrivals_us: Sequence[int], kill_us: int, within_us: int = FAILOVER_SEARCH_MS * 1000
+) -> tuple[int, int] | None:
+    """Return the two successive arrivals around a kill that are furthest apart.
+
+    The earlier one is less than `within_us` after the kill.
+    """
     silences = (
         (earlier, later)
         for earlier, later in itertools.pairwise(arrivals_us)
-        if later > kill_us and earlier < kill_us + FAILOVER_SEARCH_MS * 1000
+        if later > kill_us and earlier < kill_us + within_us
     )
     return max(silences, key=lambda silence: silence[1] - silence[0], default=None)
 

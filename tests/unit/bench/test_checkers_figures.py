@@ -152,22 +152,22 @@ def test_planned_demo_failure_is_not_counted_as_survived_without_evidence() -> N
 
 
 @pytest.mark.parametrize(("during", "after", "is_under_load"), [(10, 0, True), (9, 50, False)])
-def test_load_at_the_leader_kill_is_counted_until_the_next_leader_and_not_in_a_later_pause(
+def test_load_at_the_leader_kill_is_counted_in_the_failover_gap_and_not_in_a_later_pause(
     during: int, after: int, is_under_load: bool
 ) -> None:
     run = run_of(
         leads("a", 1, 0),
-        delivered(0, due=990),
+        delivered(5, due=996),
         signalled("a", "kill", 1_000, led=True),
-        *(delivered(200, due=1_001 + place) for place in range(during)),
-        leads("b", 2, 1_200),
+        *(delivered(199, due=1_002 + place) for place in range(during)),
+        leads("b", 2, 1_630),  # polling sees the leader later than the workers do
         *(delivered(0, due=due) for due in range(1_300, 6_000, 100)),
         *(delivered(350, due=5_950 + place) for place in range(after)),
         delivered(350, due=5_950),
     )
     (killed,) = (each for each in judge(run) if each.name == "leader_killed")
     assert killed.survived is is_under_load
-    assert f"{during} executions became due in those 200 ms" in killed.seen
+    assert f"{during} executions became due in the 200 ms gap" in killed.seen
 
 
 def outcome(**changes: Any) -> Outcome:
