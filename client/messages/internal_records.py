@@ -7,6 +7,7 @@ The state machine cannot import this module, and repeats the names on which it a
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 # Shown to users; see `in_words`.
@@ -64,6 +65,11 @@ _FIXED_WORDS = {
 def is_internal(name: str) -> bool:
     """Whether a checkpoint is one of Timeball's records rather than a step of the task."""
     return name[:1] == "$"
+
+
+def has_progress(names: Iterable[str]) -> bool:
+    """Whether a job has a record besides the one that `continue_from` creates it with."""
+    return any(name != CONTINUED_CHECKPOINT for name in names)
 
 
 def is_reserved_message(name: str) -> bool:

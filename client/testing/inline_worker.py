@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
 from timeball.client.durable.record.writers import RunWriter
+from timeball.client.durable.replay.cleanup import is_empty_cleanup
 from timeball.client.durable.run import DurableRun
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.batch_search import BatchSearch
@@ -309,6 +310,8 @@ class InlineWorker:
         outer = _depth.set(_depth.get() + 1)
         result: object
         try:
+            if is_empty_cleanup(context.delivery):
+                context.start_durable().skip_replay()
             if context.token in self._outcomes:
                 if isinstance(result := self._outcomes.pop(context.token), BaseException):
                     raise result

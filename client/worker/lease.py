@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from timeball.client.durable.replay.cleanup import is_empty_cleanup
 from timeball.client.handlers.batch_search import BatchSearch
 from timeball.client.handlers.batches import call_delivery
 from timeball.client.handlers.context import ExecutionContext
@@ -115,8 +116,10 @@ class Lease:
         return Hold(delivery.execution_id, delivery.token, not self.has_called_handler)
 
     def runs_in_loop(self) -> bool:
-        """Whether it needs a task, for its handler, for middleware or to load its values."""
-        return self.handler is None or self.handler.run_in == "loop" or self.needs_store
+        """Whether it needs a task, for its handler, middleware, values or an empty clean-up."""
+        if self.handler is None or self.handler.run_in == "loop" or self.needs_store:
+            return True
+        return self.delivery.durable is not None and is_empty_cleanup(self.delivery)
 
     def start_timeout(self, now_ms: int) -> None:
         """Count `timeout_ms` from now."""

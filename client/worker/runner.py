@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
 from timeball.client.durable.observed.branches import mark_as_root
+from timeball.client.durable.replay.cleanup import is_empty_cleanup
 from timeball.client.durable.run import run_over
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
@@ -137,7 +138,9 @@ class HandlerRunner:
         try:
             lease.task = asyncio.current_task()
             slots.begin(lease)
-            if (table := lease.delivery.durable) and table.cancelled and table.cleanup_ms:
+            if (table := lease.delivery.durable) and is_empty_cleanup(lease.delivery):
+                context.start_durable().skip_replay()
+            if table and table.cancelled and table.cleanup_ms:
                 by_s = (lease.arrived_ms + _REPLAY_SHARE * table.cleanup_ms) / 1_000
                 alarm = self._loop.call_later(by_s - lease.began_s, _stop_replay, lease)
             lease.cancellable = True

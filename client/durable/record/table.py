@@ -38,12 +38,11 @@ from timeball.client.messages import (
     CONTINUED_CHECKPOINT,
     MAX_INSTANT_MS,
     MAX_LOADED_BYTES,
-    STREAMS_CHECKPOINT,
     Checkpoint,
     CheckpointKind,
     CheckpointWrite,
 )
-from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, ORDER, PATCH
+from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, ORDER, PATCH, has_progress
 
 log = logging.getLogger("timeball.worker")
 
@@ -252,7 +251,7 @@ class CheckpointTable:
     async def store_changes(self, outcome: object, blocking: bool) -> None:
         """Before a retry or a clean-up, store the changes made after the last durable call."""
         enqueues = self._context.started_work
-        is_durable = any(not name.startswith(STREAMS_CHECKPOINT) for name in list(self.stored))
+        is_durable = has_progress(list(self.stored))
         if not (is_durable and enqueues and enqueues.unstored) or isinstance(outcome, Snooze):
             return
         has_failed = isinstance(outcome, Exception) and self._decision.suspension is None

@@ -16,13 +16,24 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import is_interrupted
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
-from timeball.client.messages import CLEANUP_CHECKPOINT, digest_of
-from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, is_internal
+from timeball.client.messages import CLEANUP_CHECKPOINT, Delivery, digest_of
+from timeball.client.messages.internal_records import AGAIN, CUT_SHORT, has_progress, is_internal
 
 _SETTLE_S, _CATCH_UP_S = 1.0, 30.0
 """How long after its latest call a clean-up's replay is cancelled although it may be working:
 once it has made the stored calls, and before that."""
 WHY = "the job was cancelled"
+
+
+def is_empty_cleanup(delivery: Delivery) -> bool:
+    """Whether a cancelled job is delivered only because `continue_from` has given it a record.
+
+    Its handler must not be called: one without durable calls would do all of its work.
+    """
+    table = delivery.durable
+    if table is None or not table.cancelled:
+        return False
+    return not has_progress(each.name for each in table.checkpoints)
 
 
 class CleanupPoint:
@@ -116,7 +127,7 @@ class CleanupPoint:
     ) -> None:
         """In the run before the clean-up, store what is left of a checkpoint that was running."""
         with suppress(Exception, Suspended):  # the clean-up is then cancelled at this call
-            if not self._table.stored:  # the cluster resumes only an execution with a checkpoint
+            if not has_progress(list(self._table.stored)):  # there would be no clean-up
                 await self._table.write_value(CUT_SHORT, call.name, blocking)
             if (fields := fields or await call.outlast()) is not None:
                 await self._table.write(call, fields, blocking)

@@ -50,3 +50,20 @@ async def test_a_plain_task_begins_no_step_while_it_is_paused(shared_cluster, tm
         await job.resume()
         await job.result(wait_ms=cancelled.MINUTE)
     assert log.read_text() == "publish\n"
+
+
+@pytest.mark.parametrize("place", ["thread", "process"])
+async def test_a_real_worker_does_not_call_a_cancelled_continuation(
+    shared_cluster, tmp_path, place
+):
+    charge, log = getattr(cancelled, f"charge_in_{place}"), tmp_path / "log"
+    async with Client(shared_cluster.urls) as client:
+        original = await charge.submit(client, str(log))
+        await original.cancel()
+        job = await original.continue_from()
+        await job.cancel()
+        async with Worker(client, tasks=[charge]):
+            with suppress(TaskFailed):
+                await job.result(wait_ms=cancelled.MINUTE)
+        view = await client.execution(job.execution_id)
+    assert (view.state, view.reason, log.exists()) == ("cancelled", "", False)

@@ -92,3 +92,13 @@ def review_in_thread(path: str) -> None:
 @app.task(queue="paused-process", run_in="process")
 def review_in_process(path: str) -> None:
     review(path)
+
+
+@app.task(queue="continued-thread", cleanup_timeout=MINUTE)
+def charge_in_thread(path: str) -> None:
+    write_line(path, "charge")
+
+
+@app.task(queue="continued-process", cleanup_timeout=MINUTE, run_in="process")
+def charge_in_process(path: str) -> None:
+    write_line(path, "charge")
