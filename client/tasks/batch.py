@@ -346,17 +346,24 @@ def _for_one_item(function: Callable[..., Any], task: str) -> Callable[..., Any]
     name = parameters[0].name
 
     def plain(**kwargs: Any) -> object:
-        with _as_batch([CURRENT.get()]):
+        with _as_batch([_job_to_run()]):
             return _only(function([kwargs[name]]))
 
     async def awaited(**kwargs: Any) -> object:
-        with _as_batch([CURRENT.get()]):
+        with _as_batch([_job_to_run()]):
             return _only(await function([kwargs[name]]))
 
     one = functools.wraps(function)(awaited if is_async(function) else plain)
     parameter = inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=item)
     vars(one)["__signature__"] = inspect.Signature([parameter], return_annotation=_result(returned))
     return one
+
+
+def _job_to_run() -> ExecutionContext:
+    """A replay of a batch function would do the work of a cancelled job, and undo nothing."""
+    if (job := CURRENT.get()).cleaning_up:
+        job.start_durable().skip_replay()
+    return job
 
 
 def _result(returned: Any) -> Any:

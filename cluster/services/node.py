@@ -219,12 +219,14 @@ class Services:
             )
             raise NotFound.at(f"{prefix}queue", detail)
 
+    def is_known_queue(self, queue: str) -> bool:
+        """Whether a queue is configured or holds any job."""
+        state, listed = self.state, self.settings.queues or ()
+        return queue in state.queues or queue in state.configured or queue in listed
+
     def require_known_queue(self, queue: str | None) -> None:
-        """Raise NotFound for a queue that is neither configured nor holds any job."""
-        state = self.state
-        if queue is None or queue in state.queues or queue in state.configured:
-            return
-        if queue not in (self.settings.queues or ()):
+        """Raise NotFound for a queue that is not known."""
+        if queue is not None and not self.is_known_queue(queue):
             detail = f"no queue {queue!r}: a queue exists only while it holds jobs or has settings"
             raise NotFound.at("queue", detail)
 

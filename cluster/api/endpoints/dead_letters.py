@@ -115,10 +115,14 @@ async def list_dead(call: ApiCall) -> messages.ExecutionList:
     after = parse_dead_cursor(call.query.get("cursor"))
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
+    # The queue's last jobs may die and leave memory while the archive is read.
+    was_known = wanted.queue is None or call.services.is_known_queue(wanted.queue)
     page = await dead_page(call, wanted, after, limit, limit)
     is_empty = after is None and page.next_after is None and not page.letters
     # An archive that lacks some history cannot tell that the queue has no dead letters.
-    if page.history is None or (is_empty and page.history.state in ("complete", "off")):
+    if not was_known and (
+        page.history is None or (is_empty and page.history.state in ("complete", "off"))
+    ):
         call.services.require_known_queue(wanted.queue)
     found = limit_page_by_size([letter.execution for letter in page.letters])
     return render_page(call, found, page.first(len(found)).cursor, page.history)

@@ -255,3 +255,25 @@ async def test_other_views_mark_the_errors_that_they_cut(history_nodes):
     await client.fail([Failure(lease.execution_id, lease.token, "Damaged", LONG_ERROR)])
     error = (await client.workflow(created.workflow_id)).steps["a"].error
     assert error == f"Damaged: {LONG_ERROR}"[:199] + "…"
+
+
+@virtual
+async def test_a_queue_whose_last_job_dies_during_the_listing_is_found(history_nodes, monkeypatch):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    await nodes.run(error="E", queue="other")
+    await client.create(queue="mail", retry=Retry(1))
+    archive = nodes.nodes["a"].group.archive
+    search = archive.search
+
+    async def before_a_death(*arguments):
+        monkeypatch.undo()
+        page = await search(*arguments)
+        await asyncio.create_task(nodes.finish(1, error="E"))
+        return page
+
+    monkeypatch.setattr(archive, "search", before_a_death)
+    assert await nodes.listed(client.dead(queue="mail")) == []
+    assert len(await nodes.listed(client.dead(queue="mail"))) == 1
+    with pytest.raises(NotFound):
+        await nodes.listed(client.dead(queue="mial"))
