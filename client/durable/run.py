@@ -49,7 +49,7 @@ from timeball.client.handlers.error_groups import is_cancellation, is_only
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.handlers.user_line import user_line
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, Suspension
-from timeball.client.messages.internal_records import CANCELLED
+from timeball.client.messages.internal_records import CANCELLED, has_progress
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.value_types import encode_message
 
@@ -338,6 +338,10 @@ class DurableRun:
     def fire(self, timer: Any, action: Callable[[], object]) -> None:
         """Run the callback of one of the handler's timers."""
         self._interruptions.fire(timer, action)
+
+    def has_steps(self) -> bool:
+        """Whether a checkpoint is stored or in flight."""
+        return self._waits.has_calls_in_flight or has_progress(list(self.stored))
 
     def stop_replay(self, task: asyncio.Task[Any]) -> None:
         """Cancel the handler of a clean-up where it is, unless it is cleaning up already."""

@@ -37,6 +37,8 @@ from timeball.client.workflows.steps import Steps
 
 log = logging.getLogger("timeball.worker")
 
+CHECKPOINT_NOTE = "checkpoint"
+"""Set in the worker if the handler's process has written a checkpoint."""
 MASKER_NOTE = "masker"
 OVERDUE_NOTE = "overdue"
 """Set once the job has missed its deadline. Its value is whether it may clean up."""

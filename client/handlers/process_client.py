@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from timeball.client.api import facts
 from timeball.client.api.proxy import ProxyTarget, Request
 from timeball.client.handlers.enqueue_log import with_encoded_message
+from timeball.client.messages import STREAMS_CHECKPOINT
 from timeball.client.runtime.running import result_of
 
 
@@ -66,14 +67,17 @@ class ProxiedCalls:
         self._target = target.scoped()
         self._send = send
         self._in_flight: set[Future[Any]] = set()
+        self.has_sent_checkpoint = False
 
     def start(self, call: ClientCall) -> None:
         """Start a call. Its reply is sent when it ends."""
         try:
-            future = self._target.start(pickle.loads(call.request))
+            future = self._target.start(request := pickle.loads(call.request))
         except Exception as error:  # noqa: BLE001 (the handler gets it)
             self._send(ClientReply(call.number, _pickled(error)))
         else:
+            if request.action == "checkpoint" and request.args[0].name != STREAMS_CHECKPOINT:
+                self.has_sent_checkpoint = True
             self._in_flight.add(future)
             future.add_done_callback(partial(self._reply, call.number))
 

@@ -38,7 +38,13 @@ import msgspec
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.batches import for_process
-from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionContext, WorkerAccess, post
+from timeball.client.handlers.context import (
+    CHECKPOINT_NOTE,
+    OVERDUE_NOTE,
+    ExecutionContext,
+    WorkerAccess,
+    post,
+)
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.outcomes import Failed, RemoteError
@@ -257,6 +263,8 @@ class _Process:
             raise ProcessDied(self._describe_exit()) from error
         finally:
             calls.cancel()
+            if calls.has_sent_checkpoint:
+                context.notes[CHECKPOINT_NOTE] = True
         return message
 
     def kill(self) -> None:

@@ -20,7 +20,12 @@ from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
 from timeball.client.api.sync_client import run_sync
-from timeball.client.handlers.context import OVERDUE_NOTE, ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import (
+    CHECKPOINT_NOTE,
+    OVERDUE_NOTE,
+    ExecutionCancelled,
+    ExecutionContext,
+)
 from timeball.client.handlers.durable_methods import DRY_NOTE, Suspended
 from timeball.client.handlers.error_groups import is_cancellation, unwrap_snooze
 from timeball.client.handlers.executors import Handler, HandlerSpec
@@ -36,6 +41,7 @@ from timeball.client.hooks.registry import (
     call_blocking,
     name_of,
 )
+from timeball.client.messages.internal_records import has_progress
 from timeball.client.workflows.steps import INPUTS
 
 log = logging.getLogger("timeball.worker")
@@ -174,10 +180,20 @@ def has_called_failure_hooks(context: ExecutionContext) -> bool:
     return "on_failure" in context.notes or "on_retry" in context.notes
 
 
-def deadline_error(context: ExecutionContext, is_durable: bool) -> ExecutionCancelled | None:
+def _has_steps(context: ExecutionContext) -> bool:
+    """Whether a cancelled job would have anything to replay. A stream alone does not count."""
+    if CHECKPOINT_NOTE in context.notes:
+        return True
+    if context.durable is not None:
+        return context.durable.has_steps()
+    table = context.delivery.durable
+    return table is not None and has_progress(each.name for each in table.checkpoints)
+
+
+def deadline_error(context: ExecutionContext) -> ExecutionCancelled | None:
     """For a run that has not succeeded, return an error if its job now ends for its deadline."""
     may_clean_up = context.notes.get(OVERDUE_NOTE)
-    if may_clean_up is None or (may_clean_up and is_durable):  # then the clean-up ends the job
+    if may_clean_up is None or (may_clean_up and _has_steps(context)):  # the clean-up ends the job
         return None
     return ExecutionCancelled("the job did not finish by its deadline")
 
@@ -223,7 +239,7 @@ def closing_hooks(
     if _ends_overdue_cleanup(run):
         context.notes[OVERDUE_NOTE] = False
     has_stopped = may_fail and (run.error is not None or context.suspending)
-    if has_stopped and (overdue := deadline_error(context, context.durable is not None)):
+    if has_stopped and (overdue := deadline_error(context)):
         run.result, run.error = None, overdue
         if claim_failure(context, final=True):
             yield from (("on_failure", hook) for hook in hooks.of_run.get("on_failure", ()))

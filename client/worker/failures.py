@@ -172,9 +172,7 @@ class FailureNotifier:
         if (hooks := self._hooks_of(lease)) is None:
             return None
         context, task = lease.context, hooks.task
-        # The worker does not see the checkpoints of a process.
-        is_durable = context.durable is not None or task.handling.run_in == "process"
-        if failure is None and (overdue := deadline_error(context, is_durable)):
+        if failure is None and (overdue := deadline_error(context)):
             failure, error = claim_failure(context, final=True), overdue
         kinds = [failure]
         if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):

@@ -187,8 +187,7 @@ class StoppingHandlers:
                 extra=OBSERVED if timed_out else None,
             )
         if not timed_out:  # without `on_stuck`, an overdue handler may yet succeed
-            is_durable = lease.context.durable is not None
-            error = None if self.on_stuck is None else deadline_error(lease.context, is_durable)
+            error = None if self.on_stuck is None else deadline_error(lease.context)
         if first and error is not None:
             notifier = self._reporter.notifier
             (notifier.notify_while_blocked if blocks_loop else notifier.notify)(lease, error)

@@ -133,6 +133,11 @@ class Waits:
         """Whether any call is in flight or parked."""
         return self._in_flight > len(self._recording) or bool(self._parked or self._threads.blocked)
 
+    @property
+    def has_calls_in_flight(self) -> bool:
+        """Whether any call is in flight, or a write that no call waits for."""
+        return self._in_flight > 0
+
     def add_in_flight(self, change: int, is_poll: bool = False) -> None:
         """Count a call that begins (1) or ends (-1) work that a suspension must wait for."""
         with self._lock:

@@ -523,6 +523,22 @@ RULES = (
         ["test_a_real_worker_does_not_call_a_cancelled_continuation"],
     ),
     Mutant(
+        "cleanup-calls-a-batch-function",
+        "The clean-up of a cancelled job does not call its batch function.",
+        "client/tasks/batch.py::_job_to_run",
+        "job.start_durable().skip_replay()",
+        "pass",
+        ["test_a_cancelled_job_is_not_run_after_its_task_became_a_batch_task"],
+    ),
+    Mutant(
+        "on-failure-waits-for-a-missing-cleanup",
+        "A deadline calls `on_failure` at once if no clean-up follows.",
+        "client/handlers/run_hooks.py::_has_steps",
+        "context.durable.has_steps()",
+        "True",
+        ["test_a_deadline_before_the_first_stored_step_calls_on_failure_once"],
+    ),
+    Mutant(
         "cleanup-joins-a-batch",
         "A cancelled job does not join the call of other jobs.",
         "client/worker/batches.py::with_calls",

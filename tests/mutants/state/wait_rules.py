@@ -167,7 +167,7 @@ RULES = (
         "deadline-calls-on-failure-twice",
         "With a clean-up, `on_failure` is called only after it.",
         "client/handlers/run_hooks.py::deadline_error",
-        " or (may_clean_up and is_durable)",
+        " or (may_clean_up and _has_steps(context))",
         "",
         ["test_a_deadline_that_stops_a_task_is_one_failure"],
     ),

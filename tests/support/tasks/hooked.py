@@ -24,6 +24,11 @@ def _act(action: str) -> dict[str, str]:
     while action == "stop":
         current_execution().raise_if_cancelled()
         time.sleep(0.01)
+    if action == "hang after a step":
+        current_execution().sync.checkpoint("first", int)
+        with open(current_execution().headers["file"], "a") as file:
+            print("stored", file=file)
+        current_execution().sync.checkpoint("second", time.sleep, 60)
     if action == "hang":
         time.sleep(60)
     if action == "enqueue":

@@ -1,7 +1,7 @@
 """A job from `continue_from` that has no checkpoint is cancelled like a new job."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -14,10 +14,10 @@ new_or_continued = pytest.mark.parametrize("is_continued", [False, True])
 
 
 @asynccontextmanager
-async def waiting_job(task, is_continued):
+async def waiting_job(task, is_continued, *args):
     async with VirtualCluster(patience_s=60) as cluster:
         client = cluster.client()
-        job = await task.submit(client)
+        job = await task.submit(client, *args)
         if is_continued:
             await job.cancel()
             job = await job.continue_from()
@@ -116,6 +116,55 @@ async def test_a_new_or_continued_job_cleans_up_after_its_first_step(is_continue
         await job.cancel()
         await assert_cancelled(client, job)
     assert calls == ["destroy"]
+
+
+@new_or_continued
+@pytest.mark.parametrize("first", ["stream", "restart_value", "patched", "step", "failed step"])
+async def test_a_deadline_before_the_first_stored_step_calls_on_failure_once(is_continued, first):
+    app, failures = App("shop"), []
+    app.on_failure(failures.append)
+
+    @app.task(cleanup_timeout=HOUR, deadline=timedelta(seconds=5))
+    async def render() -> None:
+        run = current_execution()
+        match first:
+            case "stream":
+                run.write("log", "starting")
+            case "restart_value":
+                run.restart_value(int, 0)
+            case "patched":
+                await run.patched("faster")
+            case "step":
+                await run.checkpoint("create", asyncio.sleep, 60)
+            case "failed step":
+                with suppress(ValueError):
+                    await run.checkpoint("parse", int, "no number")
+        await asyncio.sleep(60)
+        await run.sleep("rest", HOUR)
+
+    async with waiting_job(render, is_continued) as (client, job), Worker(client, tasks=[render]):
+        await asyncio.sleep(200)
+        assert (await job.state(), len(failures)) == ("cancelled", 1)
+
+
+async def test_a_cancelled_job_is_not_run_after_its_task_became_a_batch_task():
+    calls = []
+
+    @App("shop").task(name="index", cleanup_timeout=HOUR)
+    async def old(numbers: int) -> None:
+        await current_execution().sleep("rest", HOUR)
+
+    @App("shop").batch(name="index", size=10, wait=timedelta(seconds=1), cleanup_timeout=HOUR)
+    async def new(numbers: list[int]) -> None:
+        calls.extend(numbers)
+
+    async with waiting_job(old, False, 1) as (client, job):
+        async with Worker(client, tasks=[old]):
+            await asyncio.sleep(5)
+        await job.cancel()
+        async with Worker(client, tasks=[new]):
+            await assert_cancelled(client, job)
+    assert calls == []
 
 
 def test_a_cancelled_continuation_is_not_called_inline():

@@ -364,10 +364,11 @@ async def test_a_deadline_that_stops_a_task_is_one_failure(cluster, how):
 @pytest.mark.parametrize(
     ("run_in", "action"), [("thread", "stop"), ("process", "stop"), ("process", "hang")]
 )
-async def test_a_deadline_is_a_failure_in_a_thread_or_a_process(tmp_path, run_in, action):
+@pytest.mark.parametrize("options", [{}, {"cleanup_timeout_ms": 3_600_000}], ids=["", "cleanup"])
+async def test_a_deadline_is_a_failure_in_a_thread_or_a_process(tmp_path, run_in, action, options):
     (file := tmp_path / "calls").touch()
     one = hooks_elsewhere.recorded if run_in == "process" else hooks_elsewhere.recorded_in_thread
-    one = one.with_options(headers={"file": str(file)}, deadline_ms=60_000)
+    one = one.with_options(headers={"file": str(file)}, deadline_ms=60_000, **options)
 
     async def until(kind):
         while kind not in file.read_text():
@@ -384,3 +385,19 @@ async def test_a_deadline_is_a_failure_in_a_thread_or_a_process(tmp_path, run_in
         await until("after_run")
     calls = [line.split()[:2] for line in file.read_text().splitlines()]
     assert calls[1:] == [["on_failure", "ExecutionCancelled"], ["after_run", "ExecutionCancelled"]]
+
+
+@pytest.mark.slow
+async def test_a_killed_process_with_a_checkpoint_leaves_on_failure_to_its_cleanup(tmp_path):
+    (file := tmp_path / "calls").touch()
+    one = hooks_elsewhere.recorded.with_options(
+        headers={"file": str(file)}, deadline_ms=60_000, cleanup_timeout_ms=3_600_000
+    )
+    async with VirtualCluster(patience_s=0.02) as cluster, Worker(cluster.client(), tasks=[one]):
+        job = await one.submit(cluster.client(), "hang after a step")
+        while "stored" not in file.read_text():
+            threading.Event().wait(0.01)
+            await asyncio.sleep(0.005)
+        while await job.state() != "cancelled":  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+    assert file.read_text().count("on_failure") == 1
