@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from unittest import mock
 
+from support.sim.checks import timetable_events
 from support.sim.checks.streams import STREAM, StreamChecker, is_streaming
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
@@ -34,6 +35,7 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.cluster.state.apply.durable import overdraft
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 STALL_S = 30.0
@@ -282,9 +284,17 @@ class TaskWorkload:
             except _TEMPORARY as error:
                 if loop.time() < ends_s:
                     continue
-                if not self._is_full_of_settings():
+                if not (self._is_full_of_settings() or self._is_full_of_scheduled_runs()):
                     self.around.violated(f"task_other_queue: {PLAIN} still takes no job: {error}")
             return
+
+    def _is_full_of_scheduled_runs(self) -> bool:
+        """Whether schedules that outpace their workers fill `max_pending` on their own.
+
+        It counts the records, so that a counter that leaks is still found.
+        """
+        runs = self.checker.state.list_executions(queue=timetable_events.QUEUE, limit=10_000).items
+        return sum(run.state not in TERMINAL for run in runs) >= self.around.limits.max_pending
 
     def _is_full_of_settings(self) -> bool:
         """Whether the settings exceed their estimate, and with retention's half fill the budget."""
