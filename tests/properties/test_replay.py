@@ -309,7 +309,9 @@ class InterruptedWorld(World):
             self.sent.add("late")
 
     def entered(self, limit: Node) -> None:
-        self._entered_s.setdefault(limit.name, asyncio.get_running_loop().time())
+        """After a mismatch, `gather` may let the failed attempt go on, but it stores no limit."""
+        if current_execution().token != self._changed_in:
+            self._entered_s.setdefault(limit.name, asyncio.get_running_loop().time())
 
     def expired(self, limit: Node) -> None:
         if limit.name in self._expired:
