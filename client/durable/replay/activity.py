@@ -56,8 +56,15 @@ class BranchActivity:
 
     def is_working_within(self, timer: HandlerTimer, callers: set[Task]) -> bool:
         """Whether a task in the block of a time limit can make progress."""
-        enclosed = {task for task in callers if branches.encloses(timer, task)}
-        return branches.is_working(enclosed | {timer.task}, self._parked)
+        enclosed = {task for task in callers if branches.encloses(timer, task)} | {timer.task}
+        if not branches.is_working(enclosed, self._parked):
+            return False
+        # What seems to work may be a passive scope, which only waits for the branches inside it.
+        passive, nested = self._scopes.divide(branches.family_of(enclosed), self._waiting_scopes())
+        if not passive or self.are_threads_working():
+            return True
+        enclosed |= {each for each in nested if isinstance(each, asyncio.Task)}
+        return branches.is_working(enclosed | passive, self._parked, passive)
 
     def waiting_names(self) -> list[str]:
         """Return the names of the calls that are parked or block a thread."""

@@ -421,3 +421,34 @@ async def test_a_block_that_cannot_suspend_expires_before_a_later_outcome_in_a_r
 
     async with started(body) as execution:
         assert await execution.result() == ["expired", "napped"]
+
+
+@pytest.mark.parametrize("work_s", [0, 2])
+async def test_a_replayed_limit_around_a_passive_scope_waits_only_for_its_branches(work_s):
+    """Another branch works meanwhile, so the run as a whole is not at rest."""
+    loop, took_s = asyncio.get_running_loop(), []
+
+    async def body(run):
+        async def branch(name, seconds):
+            with run.scope(name):
+                await asyncio.sleep(seconds)
+                await run.receive("never")
+
+        async def library():
+            with run.scope("library", passive=True):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(branch("quick", 0))
+                    group.create_task(branch("slow", work_s))
+                    await asyncio.Event().wait()
+
+        async def limited():
+            began_s = loop.time()
+            await expires(timeout, 20, library)
+            took_s.append(round(loop.time() - began_s))
+
+        await asyncio.gather(limited(), asyncio.sleep(30))
+        await run.sleep("rest", HOUR)
+
+    async with started(body) as execution:
+        await execution.result()
+    assert took_s == [20, work_s]
