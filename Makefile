@@ -114,9 +114,9 @@ test-realtime: setup $(FAST_CORE)
 test-load: setup $(FAST_CORE)
 	$(PYTEST) $(BY_FILE) 2 --phase load
 
-# A test may get no CPU time for minutes, hence the long timeout.
+# A test may get no CPU time until `test-foreground` has ended, so its timeout must outlast that.
 test-background: $(TOOLS) $(FAST_CORE)
-	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --phase background --timeout=1500 $(WITH_THIS_CORE)
+	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --phase background --timeout=5400 $(WITH_THIS_CORE)
 
 test-cost: setup core-1
 	$(SCRIPT) tests/project/when_idle.py $(BIN)/python tests/cost/budget.py
