@@ -22,7 +22,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.facts import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.runtime.running import WATCH, calling_execution, result_of, watching
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import can_wait_for, current_loop
 
 _METHODS = [
     (name, inspect.isasyncgenfunction(method))
@@ -75,7 +75,7 @@ class ProxyTarget:
 
     def start(self, request: Request) -> Future[Any]:
         """Start a request; from any thread."""
-        if not self.loop.is_running():
+        if not can_wait_for(self.loop):
             raise RuntimeError("the worker has stopped, so its client cannot be used")
         return self.client.surroundings.start_from_thread(self._perform(request), self.loop)
 

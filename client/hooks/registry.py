@@ -25,7 +25,7 @@ from typing import Any, Literal, TypeVar
 from timeball.client.messages import clip
 from timeball.client.runtime import django_project
 from timeball.client.runtime.running import EXECUTION
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import can_wait_for, current_loop
 
 Hook = Callable[[Any], object]
 HookKind = Literal[
@@ -119,7 +119,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     if result is None or not inspect.isawaitable(result):
         return
     loop = _worker_loop() if in_worker_loop else None
-    if loop is not None and not loop.is_running():
+    if loop is not None and not can_wait_for(loop):
         loop = None
     if django_project.is_ready() and current_loop() is None:
         await_with_asgiref(result, loop)

@@ -1,7 +1,7 @@
 """`SyncVirtualCluster`: the virtual cluster for tests that do not use asyncio.
 
 It has its own event loop, which runs in the test's thread and only during calls. Between two calls
-nothing runs, not even workers.
+workers pause. A plain task that has started continues in its thread until it needs the loop.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from timeball.client.testing.cluster import DAY, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import current_loop, resumed_by_this_thread
 from timeball.client.worker import Worker
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import URL
@@ -79,6 +79,7 @@ class SyncVirtualCluster:
             guards = stack.enter_context(ExitStack())  # they outlast the cluster
             self._run(self._cluster.__aenter__())
             stack.callback(lambda: self._run(self._cluster.__aexit__(None, None, None)))
+            stack.enter_context(resumed_by_this_thread(self._loop.loop))
             redirect = Redirect(
                 blocking_transport(self._cluster.way, self._run),
                 DirectTransport(self._cluster.way, self._await),

@@ -6,10 +6,13 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+
+_RESUMING_THREADS: dict[asyncio.AbstractEventLoop, int] = {}
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
@@ -29,6 +32,21 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
+
+
+@contextmanager
+def resumed_by_this_thread(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Declare that a loop only pauses during the block: this thread will run it again."""
+    _RESUMING_THREADS[loop] = threading.get_ident()
+    try:
+        yield
+    finally:
+        del _RESUMING_THREADS[loop]
+
+
+def can_wait_for(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether a loop is running, or another thread will resume it."""
+    return loop.is_running() or _RESUMING_THREADS.get(loop) not in (None, threading.get_ident())
 
 
 def loop_and_thread() -> object:

@@ -12,6 +12,14 @@ RULES = (
         ["test_time_passes_only_while_a_blocking_handler_waits_for_the_cluster"],
     ),
     Mutant(
+        "paused-loop-counts-as-stopped",
+        "A task that needs the cluster between two calls of a test waits for the next call.",
+        "client/api/proxy.py::ProxyTarget.start",
+        "can_wait_for(self.loop)",
+        "self.loop.is_running()",
+        ["test_a_task_that_calls_between_two_calls_of_the_test_waits_for_the_next"],
+    ),
+    Mutant(
         "test-client-is-not-redirected",
         "While a test cluster is open, no client of the application reaches a real one.",
         "client/api/base.py::BaseClient._route",

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
 
 from timeball.client import (
     After,
+    App,
     Cron,
     ExecutionContext,
     Retry,
     SyncClient,
     Unavailable,
     Worker,
+    current_execution,
     task,
 )
 from timeball.client.testing import NotIdle, SyncVirtualCluster, VirtualCluster
@@ -82,6 +86,88 @@ def test_a_handler_in_a_thread_uses_the_clusters_client(cluster, client) -> None
     results = [execution.result for execution in client.executions(queue="more")]
     assert len(results) == 4
     assert threading.current_thread().name not in results
+
+
+class Gap:
+    """Holds a task back until the test is between two calls."""
+
+    def __init__(self):
+        self.reached, self.opened, self.passed = (threading.Event() for _ in range(3))
+
+    def wait(self):
+        self.reached.set()
+        assert self.opened.wait(30)
+
+    def open(self, client):
+        while not self.reached.wait(0.001):
+            client.create(queue="unserved")  # runs the loop for a moment
+        self.opened.set()
+        self.passed.wait(0.2)  # time for the task to reach the paused loop
+
+
+def create_in_new_thread(run):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(run.sync_client.create, queue="other").result()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda run: run.sync.checkpoint("step", int),
+        lambda run: run.sync_client.create(queue="other"),
+        lambda run: send.enqueue("ann"),
+        create_in_new_thread,
+    ],
+    ids=["checkpoint", "client", "enqueue", "new thread"],
+)
+def test_a_task_that_calls_between_two_calls_of_the_test_waits_for_the_next(call) -> None:
+    gap = Gap()
+
+    @App("gap").task(retry=Retry(max_attempts=1))
+    def work() -> str:
+        gap.wait()
+        call(current_execution())
+        gap.passed.set()
+        return "done"
+
+    with SyncVirtualCluster(tasks=[work], patience_s=100) as cluster:
+        job = work.enqueue()
+        gap.open(cluster.client())
+        assert not gap.passed.is_set()
+        assert job.result() == "done"
+
+
+def test_an_async_hook_between_two_calls_of_the_test_runs_in_the_workers_loop() -> None:
+    app, gap, loops = App("gap"), Gap(), []
+
+    @app.task
+    def work() -> None:
+        gap.wait()
+
+    async def note_loop(_=None) -> None:
+        loops.append(asyncio.get_running_loop())
+
+    async def start() -> None:
+        await note_loop()
+
+    app.after_run(note_loop)
+    with SyncVirtualCluster(tasks=[work], patience_s=100, on_startup=[start]) as cluster:
+        job = work.enqueue()
+        gap.open(cluster.client())
+        job.result()
+    assert loops == [loops[0]] * 2
+
+
+def test_a_workers_client_refuses_a_call_that_would_wait_forever() -> None:
+    kept = []
+    with SyncVirtualCluster() as cluster:
+        cluster.client().create(queue="keep")
+        with cluster.working(lambda own: Worker(own, "keep", lambda run: kept.append(run))):
+            cluster.run_until_idle()
+        with pytest.raises(RuntimeError, match="the worker has stopped"):
+            kept[0].sync_client.create()
+    with pytest.raises(RuntimeError, match="the worker has stopped"):
+        create_in_new_thread(kept[0])
 
 
 def test_sync_virtual_cluster_network_can_be_cut(cluster, client) -> None:
