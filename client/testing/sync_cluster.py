@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from random import Random
+from threading import get_ident
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -24,7 +25,7 @@ from timeball.client.testing.cluster import DAY, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
-from timeball.client.transport.scopes import current_loop, resumed_by_this_thread
+from timeball.client.transport.scopes import current_loop, pausing
 from timeball.client.worker import Worker
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.cluster.dev.embedded import URL
@@ -79,7 +80,7 @@ class SyncVirtualCluster:
             guards = stack.enter_context(ExitStack())  # they outlast the cluster
             self._run(self._cluster.__aenter__())
             stack.callback(lambda: self._run(self._cluster.__aexit__(None, None, None)))
-            stack.enter_context(resumed_by_this_thread(self._loop.loop))
+            stack.enter_context(pausing(self._loop.loop, partial(self._may_wait, get_ident())))
             redirect = Redirect(
                 blocking_transport(self._cluster.way, self._run),
                 DirectTransport(self._cluster.way, self._await),
@@ -192,6 +193,10 @@ class SyncVirtualCluster:
     def run_until_idle(self, *, within: timedelta = DAY) -> timedelta:
         """Run all executions, including retries; see `VirtualCluster.run_until_idle`."""
         return self._run(self._cluster.run_until_idle(within=within))
+
+    def _may_wait(self, test_thread: int) -> bool:
+        """Only running tasks may wait for the test's next call: the test may wait for others."""
+        return get_ident() != test_thread and self._cluster._parts()[0].has_outside_work
 
     async def _await(self, work: Coroutine[Any, Any, T]) -> T:
         if current_loop() is self._loop.loop:

@@ -142,6 +142,11 @@ class VirtualTime:
         """The wall clock, in epoch milliseconds."""
         return self._start_ms + int((self._now_s - self._begin_s) * 1_000 + 1e-3)
 
+    @property
+    def has_outside_work(self) -> bool:
+        """Whether work is in flight in a thread or process."""
+        return bool(self._outside)
+
     def check_loop(self) -> None:
         """Raise RuntimeError in any other event loop, which would wait forever."""
         if asyncio.get_running_loop() is not self._loop:

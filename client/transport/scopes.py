@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-_RESUMING_THREADS: dict[asyncio.AbstractEventLoop, int] = {}
+_MAY_WAIT: dict[asyncio.AbstractEventLoop, Callable[[], bool]] = {}
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
@@ -35,18 +35,18 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 
 @contextmanager
-def resumed_by_this_thread(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Declare that a loop only pauses during the block: this thread will run it again."""
-    _RESUMING_THREADS[loop] = threading.get_ident()
+def pausing(loop: asyncio.AbstractEventLoop, may_wait: Callable[[], bool]) -> Iterator[None]:
+    """Declare that a loop only pauses during the block, and when a caller may wait for it."""
+    _MAY_WAIT[loop] = may_wait
     try:
         yield
     finally:
-        del _RESUMING_THREADS[loop]
+        del _MAY_WAIT[loop]
 
 
 def can_wait_for(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a loop is running, or another thread will resume it."""
-    return loop.is_running() or _RESUMING_THREADS.get(loop) not in (None, threading.get_ident())
+    """Whether a loop is running, or has paused and will resume while this thread waits."""
+    return loop.is_running() or _MAY_WAIT.get(loop, lambda: False)()
 
 
 def loop_and_thread() -> object:

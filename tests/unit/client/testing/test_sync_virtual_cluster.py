@@ -158,6 +158,21 @@ def test_an_async_hook_between_two_calls_of_the_test_runs_in_the_workers_loop() 
     assert loops == [loops[0]] * 2
 
 
+def test_the_tests_own_thread_does_not_wait_for_its_next_call() -> None:
+    gap, kept = Gap(), []
+
+    @App("gap").task
+    def work() -> None:
+        kept.append(current_execution().sync_client)
+        gap.wait()
+
+    with SyncVirtualCluster(tasks=[work], patience_s=100) as cluster:
+        work.enqueue()
+        gap.open(cluster.client())
+        with pytest.raises(RuntimeError, match="its client cannot be used"):
+            kept[0].create()
+
+
 def test_a_workers_client_refuses_a_call_that_would_wait_forever() -> None:
     kept = []
     with SyncVirtualCluster() as cluster:
@@ -166,6 +181,8 @@ def test_a_workers_client_refuses_a_call_that_would_wait_forever() -> None:
             cluster.run_until_idle()
         with pytest.raises(RuntimeError, match="the worker has stopped"):
             kept[0].sync_client.create()
+        with pytest.raises(RuntimeError, match="the worker has stopped"):
+            create_in_new_thread(kept[0])
     with pytest.raises(RuntimeError, match="the worker has stopped"):
         create_in_new_thread(kept[0])
 
