@@ -96,8 +96,9 @@ class StoreCalls(BaseClient):
                     f"none: {HOW_TO_SET}, the same as where the value was written"
                 )
             access = self._access(store, give_up)
-            data = [await copies.read(access, digest)]  # the thread may outlive its work
-            value = await access.compute(lambda: msgspec.msgpack.decode(data.pop()))
+            decode = partial(msgspec.msgpack.decode, await copies.read(access, digest))
+            value = await access.compute(decode)
+            del decode  # an escaped value is decoded once more
         literal = references.target_of(value)[1] if is_reference(value) else None
         return value if literal is None else msgspec.msgpack.decode(literal)
 

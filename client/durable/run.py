@@ -28,9 +28,9 @@ from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.introspection import calling_line
 from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCall, ReceiveCall
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
-from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.decision import FREED_NOTE, Decision
 from timeball.client.durable.record.names import checked_name
-from timeball.client.durable.record.table import CheckpointTable, copied
+from timeball.client.durable.record.table import CheckpointTable, copied, without_values
 from timeball.client.durable.record.writers import RunWriter, writer_over
 from timeball.client.durable.replay.agent_runs import AgentRuns
 from timeball.client.durable.replay.interruptions import Interruptions
@@ -421,6 +421,18 @@ class DurableRun:
         self._call_runner.free_values()
         self._waits.free_values()
         self._decision.free_values()
+
+    def free_checkpoints(self) -> None:
+        """Drop the steps' values once the run has ended and is reported.
+
+        A collection is not enough: timers and connections from the handler still refer to the run.
+        """
+        if self._decision.has_ended:
+            self._context.notes[FREED_NOTE] = True
+            self._table.stored.update(without_values(self._table.stored))
+            self._interruptions.free_checkpoints()
+            limits = self._call_runner.time_limits
+            limits.delivered = list(without_values({x.name: x for x in limits.delivered}).values())
 
     def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
         """Replace the writer's `on_call`."""

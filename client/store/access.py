@@ -240,21 +240,23 @@ class StoreAccess:
 
     async def compute(self, work: Callable[[], T]) -> T:
         """Hash or decode a large value outside the event loop."""
-        return await asyncio.to_thread(work) if self._runner.is_in_real_loop else work()
+        if not self._runner.is_in_real_loop:
+            return work()
+        return (await asyncio.to_thread(_without_references(work))).pop()
 
     def _deadline(self) -> int | None:
         by_ms, each_ms = self._give_up.by_ms, self._give_up.each_ms
         return by_ms if each_ms is None else self._runner.policy.now_ms() + each_ms
 
     async def _call(
-        self, operation: Operation, work: Callable[[StoreAttempt[T]], T], size: int = 0
+        self, operation: Operation, work: Callable[[StoreAttempt[Any]], T], size: int = 0
     ) -> T:
         runner, policy, by_ms = self._runner, self._runner.policy, self._deadline()
         began_ms = active_ms = retry_ms = policy.now_ms()
         stall_ms = STALL_MS if by_ms is None else min(STALL_MS, max((by_ms - began_ms) // 3, 100))
         stall_ms += size // _UPLOAD_BYTES_PER_MS
-        attempts: list[StoreAttempt[T]] = []
-        latest: StoreAttempt[T] | None = None
+        attempts: list[StoreAttempt[list[T]]] = []
+        latest: StoreAttempt[list[T]] | None = None
         failures = steps = 0
         cause: OSError | None = None
         problem, is_outage = "", False
@@ -264,7 +266,7 @@ class StoreAccess:
                 if by_ms is not None and now_ms >= by_ms:
                     raise StoreUnavailable(problem or self._too_slow(operation)) from cause
                 if latest is None and now_ms >= retry_ms:
-                    attempts.append(latest := StoreAttempt(work))
+                    attempts.append(latest := StoreAttempt(_without_references(work)))
                     runner.start(latest)
                 if not any(each.future.done() for each in attempts):
                     until_ms = now_ms + _CHECK_MS if latest else min(now_ms + _CHECK_MS, retry_ms)
@@ -275,7 +277,7 @@ class StoreAccess:
                     attempts.remove(ended)
                     if not isinstance(error := ended.future.exception(), OSError):
                         self._health.set(operation, "")
-                        return ended.future.result()
+                        return ended.future.result().pop()
                     cause, problem = error, f"the store {self.store.name} failed: {error}"
                     if isinstance(error, PermissionError) and not self._give_up.retries_refusals:
                         raise StoreUnavailable(problem) from cause
@@ -310,3 +312,13 @@ class StoreAccess:
             f"the store {self.store.name} has not finished a {operation} within the time limit; "
             "if the value is large or the link is slow, raise the client's timeout"
         )
+
+
+def _without_references(work: Callable[..., T]) -> Callable[..., list[T]]:
+    """Wrap `work` for one call in a thread. The caller pops the result from the returned list.
+
+    A thread refers to its function and its result until it next runs after waking the caller. On a
+    busy machine, it would keep a large buffer while the caller allocates the next one.
+    """
+    pending = [work]
+    return lambda *args: [pending.pop()(*args)]

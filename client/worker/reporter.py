@@ -489,6 +489,8 @@ class Reporter:
         for lease in filter(_stored_bytes, leases):
             self._garbage_bytes += lease.stored_bytes
             if not self.notifier.is_calling_hooks(lease):  # they may still need it
+                if lease.context.durable is not None:
+                    lease.context.durable.free_checkpoints()
                 lease.context.delivery, lease.context.durable = lease.delivery, None
                 lease.context.task_call = None
         if self._garbage_bytes > _MAX_GARBAGE_BYTES:

@@ -25,6 +25,8 @@ from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
+FREED_NOTE = "checkpoints freed"
+"""The worker has discarded the attempt's run. A later call makes a new one, which has ended too."""
 _MAX_CAUGHT = 100
 
 
@@ -33,7 +35,7 @@ class Decision:
 
     def __init__(self, context: ExecutionContext) -> None:
         self.error: Exception | None = None
-        self.has_ended = False
+        self.has_ended = FREED_NOTE in context.notes
         """Whether the handler has returned or raised."""
         self.on_change: Callable[[], None] = lambda: None
         self.user_line: Callable[[], str] = lambda: ""

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import uuid
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 
@@ -42,7 +42,14 @@ from timeball.client.messages import (
     CheckpointKind,
     CheckpointWrite,
 )
-from timeball.client.messages.internal_records import DEADLINE, ENQUEUED, ORDER, PATCH, has_progress
+from timeball.client.messages.internal_records import (
+    DEADLINE,
+    ENQUEUED,
+    ORDER,
+    PATCH,
+    has_progress,
+    is_internal,
+)
 
 log = logging.getLogger("timeball.worker")
 
@@ -283,6 +290,12 @@ class CheckpointTable:
             if (stored := self._storing.pop(loop, None)) is not None:
                 stored.set()
         return True
+
+
+def without_values(stored: Mapping[str, Checkpoint]) -> dict[str, Checkpoint]:
+    """Copy a table without its steps' values. A timer may still read the internal records."""
+    entries = list(stored.items())  # a thread may add one
+    return {name: x if is_internal(name) else replace(x, value=None) for name, x in entries}
 
 
 def copied(stored: Checkpoint) -> Checkpoint:

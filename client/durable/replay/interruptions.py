@@ -25,7 +25,7 @@ from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.raised import how_to_run_again
-from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.table import CheckpointTable, without_values
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import CRASH_NOTE
 from timeball.client.handlers.exits import TICKS
@@ -94,6 +94,10 @@ class Interruptions:
         self._watched: dict[HandlerTimer, asyncio.TimerHandle] = {}
         """The next check of each timer of a library that is over, and for which a call is held."""
         self.rewind()
+
+    def free_checkpoints(self) -> None:
+        """See `DurableRun.free_checkpoints`."""
+        self._delivered = without_values(self._delivered)
 
     def rewind(self) -> None:
         """Begin a call of the handler."""

@@ -11,6 +11,22 @@ _TWO_CLUSTERS = (
 
 RULES = (
     Mutant(
+        "late-call-returns-a-freed-value",
+        "A call that outlasts its run does not return None in place of its value.",
+        "client/durable/methods/call_runner.py::CallRunner.perform",
+        "FREED_NOTE in self._context.notes",
+        "False",
+        ["test_a_call_in_a_thread_that_outlasts_its_run_raises"],
+    ),
+    Mutant(
+        "freed-run-starts-again",
+        "No checkpoint's function starts after its run's values are freed.",
+        "client/durable/record/decision.py::Decision.__init__",
+        "FREED_NOTE in context.notes",
+        "False",
+        ["test_a_call_in_a_thread_that_outlasts_its_run_raises"],
+    ),
+    Mutant(
         "store-returns-a-damaged-object",
         "A stored value is verified by its hash.",
         "client/store/copies.py::read",
