@@ -23,8 +23,15 @@ def reset_peak(pid):
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def peak_bytes(pid):
-    return int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) * 1_024
+def memory_bytes(pid, field):
+    return int(re.search(rf"{field}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) * 1_024
+
+
+async def until_freed(pid, idle):
+    """A worker holds a job's values until its report is acknowledged; a client may be faster."""
+    async with asyncio.timeout(30):
+        while memory_bytes(pid, "VmRSS") > idle + 0.75 * SIZE:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.slow
@@ -42,7 +49,7 @@ async def test_moving_a_value_takes_at_most_three_times_its_size(store_kind, tmp
         await workers.add()
         pid = workers.started[0].pid
 
-        async def peak(role, kind, size):
+        async def peak(role, kind, size, idle=0):
             reset_peak(pid)
             argument = large.make(kind, size) if role == "argument" else None
             job = await large.move.submit(client, role, kind, size, argument)
@@ -51,12 +58,16 @@ async def test_moving_a_value_takes_at_most_three_times_its_size(store_kind, tmp
                     await asyncio.sleep(0.05)
                 await job.send_message("go on")
             await job.result()
-            return peak_bytes(pid)
+            if idle and kind != "records":  # the allocator may keep the memory of small objects
+                await until_freed(pid, idle)
+            return memory_bytes(pid, "VmHWM")
 
         idle = await peak("checkpoint", "text", 100_000)  # with imports, threads and connections
         ratios = {
             # Each size differs, because the store would not take a value again.
-            (role, kind): round((await peak(role, kind, SIZE + 200 * len(role)) - idle) / SIZE, 2)
+            (role, kind): round(
+                (await peak(role, kind, SIZE + 200 * len(role), idle) - idle) / SIZE, 2
+            )
             for role, kind in product(["argument", "checkpoint", "result"], KINDS)
         }
     print(store_kind.__name__, ratios)
