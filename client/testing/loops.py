@@ -36,15 +36,19 @@ async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
     return await asyncio.wrap_future(start_from_thread(work, loop))
 
 
+def responds(loop: asyncio.AbstractEventLoop, timeout_s: float) -> bool:
+    """Wait for the test's loop to run. It never does if the test is joining this thread."""
+    responded = threading.Event()
+    loop.call_soon_threadsafe(responded.set)
+    return responded.wait(max(timeout_s, _MIN_TIMEOUT_S))
+
+
 def wait_for_other_loop(
     loop: asyncio.AbstractEventLoop, timeout_s: float, work: Coroutine[Any, Any, T]
 ) -> T:
     """Block until `work` has run in `loop`. Raises RuntimeError if that would be a deadlock."""
-    if current_loop() is not loop:
-        responded = threading.Event()
-        loop.call_soon_threadsafe(responded.set)
-        if responded.wait(max(timeout_s, _MIN_TIMEOUT_S)):  # the test may be joining this thread
-            return start_from_thread(work, loop).result()
+    if current_loop() is not loop and responds(loop, timeout_s):
+        return start_from_thread(work, loop).result()
     work.close()
     raise RuntimeError(_WOULD_BLOCK)
 

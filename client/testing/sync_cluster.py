@@ -20,9 +20,10 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import CURRENT
+from timeball.client.runtime.running import calling_execution
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.cluster import DAY, Instant, VirtualCluster
-from timeball.client.testing.loops import SteppedLoop
+from timeball.client.testing.loops import SteppedLoop, responds
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import DirectTransport, blocking_transport
 from timeball.client.transport.scopes import current_loop, pausing
@@ -195,8 +196,10 @@ class SyncVirtualCluster:
         return self._run(self._cluster.run_until_idle(within=within))
 
     def _may_wait(self, test_thread: int) -> bool:
-        """Only running tasks may wait for the test's next call: the test may wait for others."""
-        return get_ident() != test_thread and self._cluster._parts()[0].has_outside_work
+        """A task waits for the test's next call. A thread of unknown origin has a time limit."""
+        if get_ident() == test_thread or not self._cluster._parts()[0].has_outside_work:
+            return False
+        return bool(calling_execution()) or responds(self._loop.loop, self._cluster._max_freeze_s)
 
     async def _await(self, work: Coroutine[Any, Any, T]) -> T:
         if current_loop() is self._loop.loop:

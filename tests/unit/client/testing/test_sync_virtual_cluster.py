@@ -173,6 +173,22 @@ def test_the_tests_own_thread_does_not_wait_for_its_next_call() -> None:
             kept[0].create()
 
 
+def test_a_thread_that_the_test_joins_gives_up_while_a_task_is_running(monkeypatch) -> None:
+    monkeypatch.setattr("timeball.client.testing.loops._MIN_TIMEOUT_S", 0)
+    gap, kept = Gap(), []
+
+    @App("gap").task
+    def work() -> None:
+        kept.append(current_execution())
+        gap.wait()
+
+    with SyncVirtualCluster(tasks=[work], patience_s=0.5) as cluster:
+        work.enqueue()
+        gap.open(cluster.client())
+        with pytest.raises(RuntimeError, match="its client cannot be used"):
+            create_in_new_thread(kept[0])
+
+
 def test_a_workers_client_refuses_a_call_that_would_wait_forever() -> None:
     kept = []
     with SyncVirtualCluster() as cluster:
