@@ -28,7 +28,7 @@ from timeball.client.durable.methods.transactions.call import TransactionCall
 from timeball.client.durable.observed.introspection import calling_line
 from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCall, ReceiveCall
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
-from timeball.client.durable.record.decision import FREED_NOTE, Decision
+from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.table import CheckpointTable, copied, without_values
 from timeball.client.durable.record.writers import RunWriter, writer_over
@@ -278,6 +278,8 @@ class DurableRun:
         call = ReceiveCall(RESTART_CHECKPOINT, value_type, None)
         if (stored := self._table.stored.get(RESTART_CHECKPOINT)) is None:
             return default
+        if self._decision.is_freed:
+            self._decision.raise_if_stopped(blocking=True)
         call.name = RESTART_CHECKPOINT
         try:
             return call.decode(copied(stored))
@@ -423,16 +425,19 @@ class DurableRun:
         self._decision.free_values()
 
     def free_checkpoints(self) -> None:
-        """Drop the steps' values once the run has ended and is reported.
+        """Drop the stored values once the run has ended and is reported.
 
         A collection is not enough: timers and connections from the handler still refer to the run.
         """
-        if self._decision.has_ended:
-            self._context.notes[FREED_NOTE] = True
-            self._table.stored.update(without_values(self._table.stored))
-            self._interruptions.free_checkpoints()
-            limits = self._call_runner.time_limits
-            limits.delivered = list(without_values({x.name: x for x in limits.delivered}).values())
+        if not self._decision.has_ended:  # a handler may still read them
+            self._context.durable = None
+            return
+        self._decision.free_checkpoints()  # first, because a thread may be making a call
+        self._table.stored.update(without_values(self._table.stored))
+        self._interruptions.free_checkpoints()
+        self._call_runner.receives.free_checkpoints()
+        limits = self._call_runner.time_limits
+        limits.delivered = list(without_values({x.name: x for x in limits.delivered}).values())
 
     def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
         """Replace the writer's `on_call`."""

@@ -110,16 +110,16 @@ class FailureNotifier:
             self._start_thread(work).join(_BLOCKED_WAIT_S)
         _flush()
 
-    def is_calling_hooks(self, lease: Lease) -> bool:
-        """Return whether hooks of this attempt are still running, or waiting for a thread."""
-        return lease in self._tasks
+    def after_hooks(self, lease: Lease, then: Callable[[], None]) -> None:
+        """Call `then` once no hook of this attempt is running, or waiting for a thread."""
+        if lease in self._tasks:
+            self._tasks[lease][0].add_done_callback(lambda _: self.after_hooks(lease, then))
+        else:
+            then()
 
     def free_frames(self, lease: Lease) -> None:
         """Free the variables of an attempt's errors, once its hooks have seen them."""
-        if self.is_calling_hooks(lease):
-            self._tasks[lease][0].add_done_callback(lambda _: self.free_frames(lease))
-        else:
-            free_frames(lease.context)
+        self.after_hooks(lease, lambda: free_frames(lease.context))
 
     def warn_if_recovered(self, lease: Lease) -> None:
         """Warn if middleware has made a success of an attempt whose `on_failure` hooks have run."""

@@ -487,12 +487,13 @@ class Reporter:
     def free_values(self, leases: list[Lease]) -> None:
         """A context outlives its run, and the collector of reference cycles counts no bytes."""
         for lease in filter(_stored_bytes, leases):
-            self._garbage_bytes += lease.stored_bytes
-            if not self.notifier.is_calling_hooks(lease):  # they may still need it
-                if lease.context.durable is not None:
-                    lease.context.durable.free_checkpoints()
-                lease.context.delivery, lease.context.durable = lease.delivery, None
-                lease.context.task_call = None
+            self.notifier.after_hooks(lease, partial(self._free_values_of, lease))
+
+    def _free_values_of(self, lease: Lease) -> None:
+        lease.context.delivery, lease.context.task_call = lease.delivery, None
+        if lease.context.durable is not None:
+            lease.context.durable.free_checkpoints()
+        self._garbage_bytes += lease.stored_bytes
         if self._garbage_bytes > _MAX_GARBAGE_BYTES:
             self._garbage_bytes = 0
             asyncio.get_running_loop().call_soon(gc.collect)

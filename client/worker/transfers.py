@@ -28,6 +28,7 @@ from timeball.client.messages import (
     CheckpointWrite,
     Delivery,
     Request,
+    Suspension,
     is_reference,
     outage_warning,
     stored_size,
@@ -116,7 +117,11 @@ class Transfers:
                 self._warn(lease)
 
         with self._keeper.timeout_paused(lease):
-            return await persistently(self._client, partial(self._with_stored, report), check)
+            report = await persistently(self._client, partial(self._with_stored, report), check)
+        if isinstance(report, Suspension) and isinstance(report.value, msgspec.Raw):
+            # The run holds the value of its restart, so it must be freed too.
+            lease.stored_bytes += stored_size(msgspec.msgpack.decode(report.value))
+        return report
 
     async def write_checkpoint(
         self, write: Callable[[CheckpointWrite], Awaitable[CheckpointResult]], item: CheckpointWrite

@@ -41,7 +41,7 @@ from timeball.client.durable.record.calls import (
     ValueCall,
 )
 from timeball.client.durable.record.checkpoint_values import is_raised, warn_if_sensitive
-from timeball.client.durable.record.decision import FREED_NOTE, Decision
+from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import CodeChanges, UsedNames
 from timeball.client.durable.record.raised import (
     KINDS_WITH_EFFECTS,
@@ -204,7 +204,7 @@ class CallRunner:
             await self._finish([renewal], blocking, then=_go_on)
         self._table.streams.note_outcome(call)
         stored = self._table.stored[call.name]
-        if FREED_NOTE in self._context.notes:  # this branch has outlasted its handler
+        if self._decision.is_freed:  # this branch has outlasted its handler
             self._decision.raise_if_stopped(blocking)
         self.has_closed_inbox |= isinstance(call, CloseCall) and stored.value is True
         if _is_error(stored):

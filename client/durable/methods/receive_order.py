@@ -29,7 +29,7 @@ from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import unnumbered
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, Place, mark_of, place_of
 from timeball.client.durable.record.raised import KINDS_WITH_EFFECTS
-from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.durable.record.table import CheckpointTable, without_values
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import PoolWork, running_branch
@@ -80,6 +80,10 @@ class ReceiveOrder:
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
         self._latest, self._first_names, self._taken = {}, {}, {}
+
+    def free_checkpoints(self) -> None:
+        """See `DurableRun.free_checkpoints`."""
+        self._last = without_values(self._last)
 
     # --- recording ---------------------------------------------------------------------------
 

@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch
 from timeball.client.handlers.context import ExecutionContext
@@ -25,8 +27,6 @@ from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
-FREED_NOTE = "checkpoints freed"
-"""The worker has discarded the attempt's run. A later call makes a new one, which has ended too."""
 _MAX_CAUGHT = 100
 
 
@@ -35,7 +35,9 @@ class Decision:
 
     def __init__(self, context: ExecutionContext) -> None:
         self.error: Exception | None = None
-        self.has_ended = FREED_NOTE in context.notes
+        self.is_freed = False
+        """Whether the values of the checkpoints are gone, so that no call may return one."""
+        self.has_ended = False
         """Whether the handler has returned or raised."""
         self.on_change: Callable[[], None] = lambda: None
         self.user_line: Callable[[], str] = lambda: ""
@@ -113,6 +115,12 @@ class Decision:
         """See `DurableRun.free_values`."""
         self._suspension, self._snoozes = self.suspension, []
         self._caught.clear()
+
+    def free_checkpoints(self) -> None:
+        """See `DurableRun.free_checkpoints`."""
+        self.is_freed = True
+        if self._suspension is not None:
+            self._suspension = replace(self._suspension, value=None)
 
     def record(self, error: Exception) -> None:
         """Decide to fail, unless something else is decided."""

@@ -38,6 +38,7 @@ from timeball.client.messages import (
     CONTINUED_CHECKPOINT,
     MAX_INSTANT_MS,
     MAX_LOADED_BYTES,
+    RESTART_CHECKPOINT,
     Checkpoint,
     CheckpointKind,
     CheckpointWrite,
@@ -293,9 +294,13 @@ class CheckpointTable:
 
 
 def without_values(stored: Mapping[str, Checkpoint]) -> dict[str, Checkpoint]:
-    """Copy a table without its steps' values. A timer may still read the internal records."""
+    """Copy a table without the task's values. A timer may still read the facts."""
     entries = list(stored.items())  # a thread may add one
-    return {name: x if is_internal(name) else replace(x, value=None) for name, x in entries}
+    return {name: x if _is_fact(x) else replace(x, value=None) for name, x in entries}
+
+
+def _is_fact(stored: Checkpoint) -> bool:
+    return is_internal(stored.name) and stored.kind == "value" and stored.name != RESTART_CHECKPOINT
 
 
 def copied(stored: Checkpoint) -> Checkpoint:

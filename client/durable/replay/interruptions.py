@@ -97,7 +97,7 @@ class Interruptions:
 
     def free_checkpoints(self) -> None:
         """See `DurableRun.free_checkpoints`."""
-        self._delivered = without_values(self._delivered)
+        self._delivered: dict[str, Checkpoint] = without_values(self._delivered)
 
     def rewind(self) -> None:
         """Begin a call of the handler."""

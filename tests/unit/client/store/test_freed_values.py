@@ -3,13 +3,14 @@
 import asyncio
 import gc
 import threading
+import time
 import tracemalloc
 from concurrent.futures import Future
 
 import pytest
 
 from support.tasks.large import make
-from timeball.client import CheckpointError, Client, current_execution, task
+from timeball.client import CheckpointError, Client, Retry, Worker, current_execution, task
 from timeball.client.durable.methods.receive_order import ReceiveOrder
 from timeball.client.store.access import GiveUpPolicy
 from timeball.client.store.objects import Store
@@ -76,6 +77,60 @@ async def test_a_timer_keeps_no_checkpoint_of_a_run_that_has_ended(request):
         await job.send_message("approval")
         await cluster.advance(seconds=10)
         assert (await job.result(), copies()) == (SIZE, 0)
+
+
+@pytest.mark.parametrize("size", [1, SIZE])
+async def test_a_context_keeps_no_message_or_restart_value(request, size):
+    runs = []
+
+    @task
+    async def relay() -> int:
+        runs.append(run := current_execution())
+        if not (text := run.restart_value(str, "")):
+            run.restart(await run.receive("document", str) * (SIZE // size))
+        return len(text)
+
+    async with VirtualCluster(tasks=[relay]) as cluster:
+        copies = request.getfixturevalue("copies")
+        job = await relay.submit(cluster.client())
+        await cluster.advance(seconds=10)
+        await job.send_message("document", make("text", size))
+        await cluster.advance(seconds=10)
+        assert (await job.result(), copies()) == (SIZE, 0)
+        runs[1].write("progress", "ignored after a suspension")
+        with pytest.raises(CheckpointError, match="after its handler had ended"):
+            runs[2].restart_value(str, "")
+
+
+async def test_values_are_freed_after_a_hook_that_outlasts_the_report(request):
+    runs, resume = [], asyncio.Event()
+
+    async def refuse(context, call_next):
+        await call_next(context)
+        raise PermissionError
+
+    @task(retry=Retry(max_attempts=1))
+    async def export() -> None:
+        runs.append(current_execution())
+        await runs[0].checkpoint("make", asyncio.sleep, 0, make("text", SIZE))
+
+    @export.on_failure
+    async def alert(run):
+        await resume.wait()
+
+    async with (
+        VirtualCluster(patience_s=0.1) as cluster,
+        Worker(cluster.client(), tasks=[export], middleware=[refuse]),
+    ):
+        copies = request.getfixturevalue("copies")
+        job = await export.submit(cluster.client())
+        await cluster.advance(seconds=1)
+        assert (await job.state(), copies()) == ("dead", 1)
+        resume.set()
+        by_s = time.monotonic() + 30  # virtual time no longer waits for the hook's thread
+        while copies() and time.monotonic() < by_s:
+            await asyncio.to_thread(time.sleep, 0.01)
+        assert copies() == 0
 
 
 @pytest.mark.parametrize("begins", ["before the end", "after the end"])
