@@ -45,6 +45,7 @@ PROGRAMS = {
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
     "python3.13": (Package("conda-forge", "python", "3.13.16"), "bin/python3.13"),
     "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # .ci/run
+    "python3.15": (Package("conda-forge", "python", "3.15.1"), "bin/python3.15"),
 }
 """Each program's package, and its path in the package."""
 
