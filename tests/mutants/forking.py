@@ -67,6 +67,8 @@ def _functions_by_place() -> dict[str, list[FunctionType]]:
 def _run_in_fork(
     items: Sequence[pytest.Item], functions: Sequence[FunctionType], limit_s: float
 ) -> tuple[int | None, str]:
+    if not items:
+        return pytest.ExitCode.NO_TESTS_COLLECTED, ""
     reader, writer = Pipe(duplex=False)
     if not (pid := os.fork()):
         try:

@@ -1,11 +1,14 @@
 """Removes each safety rule in turn, in a copy of the source, and checks that its tests fail.
 
-Usage: `PYTHONPATH=tests python tests/mutants/run.py [--only WORD ...] [--jobs N] [--limit-s S]`
+Usage: `PYTHONPATH=tests python tests/mutants/run.py [OPTIONS]`; see `--help`.
 
 The tests must first pass on the unchanged source. A mutant is caught when each of its tests fails.
 A run that fails before its tests start (a module that cannot be imported) proves nothing. Neither
 does a timeout, unless the mutant is marked `hangs`, nor a NameError, AttributeError or ImportError,
 which means that the patch is broken. Exits with 1 unless all mutants are caught.
+
+`--tier` asks what a part of the suite would notice. Only the mutant's tests in that tier run, and
+one failure is enough.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import argparse
 import os
 import queue
+import random
 import re
 import resource
 import shutil
@@ -28,6 +32,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+import pytest
+
 from mutants import broken_patch, forking
 from mutants.mutant import Mutant
 from mutants.table import MUTANTS
@@ -36,6 +42,7 @@ ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("client", "wheel", "cluster", "bench")
 MEMORY_BYTES = 4 * 1024**3
 """Memory limit of a run, so that a runaway mutant cannot exhaust the machine."""
+NO_TESTS = pytest.ExitCode.NO_TESTS_COLLECTED
 
 
 class Run(NamedTuple):
@@ -63,7 +70,8 @@ class Outcome(NamedTuple):
 class Copy:
     """A copy of the tree, from which `timeball` is imported instead of the checkout."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, tier: str | None = None) -> None:
+        self._tier = tier
         self.root = directory / "tree"
         # Bytecode is copied too, except pytest's, which keeps the path of its source.
         unwanted = shutil.ignore_patterns("*-pytest-*.pyc", "*.so", ".*")
@@ -98,6 +106,7 @@ class Copy:
     def _start_pytest(self, arguments: Sequence[str], **options) -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "pytest", "-q", "--tb=no", "-rfE"]
         command += ["-p", "no:cacheprovider", "--timeout=0", "--hypothesis-profile=mutants"]
+        command += ["--tier", self._tier] if self._tier else []
         process = subprocess.Popen(
             [*command, *arguments], cwd=self.root, text=True, start_new_session=True,
             stderr=subprocess.STDOUT, **options,
@@ -168,11 +177,11 @@ class Copy:
         try:
             node_ids = mutant.node_ids(ROOT)
             run = self._forks and self.test_in_fork(node_ids, limit_s, mutant.place)
-            if not run or not verdict(mutant, run)[0]:
+            if not run or not (run.code == NO_TESTS or verdict(mutant, run, self._tier)[0]):
                 run = self.test(node_ids, limit_s)
         finally:
             self._write(path, source)
-        caught, why = verdict(mutant, run)
+        caught, why = verdict(mutant, run, self._tier)
         return Outcome(mutant, caught, why, time.monotonic() - began)
 
     def _write(self, path: Path, source: str) -> None:
@@ -185,19 +194,21 @@ class Copy:
         os.utime(path, (self._second, self._second))
 
 
-def verdict(mutant: Mutant, run: Run) -> tuple[bool, str]:
+def verdict(mutant: Mutant, run: Run, tier: str | None = None) -> tuple[bool, str]:
     """Return whether the run caught the mutant, and the evidence or the reason why not."""
     if run.stale_names:
         return False, f"the patch is broken: {run.stale_names[0]}"
     if run.code is None:
         return mutant.hangs, "did not end in time"
+    if run.code == NO_TESTS:
+        return False, f"no test selected: {', '.join(mutant.tests)}"
     passed = [test for test in mutant.tests if test not in run.failed]
     if run.code not in (0, 1):
         last = run.output.strip().rpartition("\n")[2]
         return False, f"the run broke with code {run.code}: {last}"
-    if passed:
+    if passed and not (tier and run.failed):
         return False, f"passed without the rule: {', '.join(passed)}"
-    return True, ", ".join(mutant.tests)
+    return True, ", ".join(sorted(run.failed))
 
 
 def judge_all(
@@ -228,7 +239,7 @@ def judge_all(
         # An interrupt waits only for the runs in progress.
         stack.callback(pool.shutdown, cancel_futures=True)
         runs = list(pool.map(test_unchanged, range(len(copies))))
-        if any(run.code != 0 for run in runs):
+        if any(run.code not in (0, NO_TESTS) for run in runs):
             output = "\n".join(run.output for run in runs)
             raise RuntimeError(f"the tests must pass before a rule is removed:\n{output}")
         # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
@@ -243,6 +254,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--only", nargs="*", default=[""], help="mutants whose name or place contains one of these"
     )
+    parser.add_argument("--sample", type=int, metavar="N", help="only N of them, chosen at random")
+    parser.add_argument("--seed", type=int, default=0, help="of the sample")
+    parser.add_argument("--tier", metavar="NAME", help="run only the tests of this tier")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at once")
     parser.add_argument("--limit-s", type=float, default=120.0, help="of one run, in seconds")
     chosen = parser.parse_args(arguments)
@@ -251,10 +265,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     ]
     if not mutants:
         parser.error(f"no mutant matches any of {chosen.only}")
+    if chosen.sample is not None:
+        if not 0 < chosen.sample <= len(mutants):
+            parser.error(f"--sample must be between 1 and {len(mutants)}")
+        mutants = random.Random(chosen.seed).sample(mutants, chosen.sample)
     survived = 0
     with TemporaryDirectory(prefix="timeball-mutants-") as directory:
         try:
-            copies = [Copy(Path(directory) / str(number)) for number in range(chosen.jobs)]
+            copies = [
+                Copy(Path(directory) / str(number), chosen.tier) for number in range(chosen.jobs)
+            ]
             for one in judge_all(mutants, copies, chosen.limit_s):
                 survived += not one.caught
                 word = "caught" if one.caught else "SURVIVED"

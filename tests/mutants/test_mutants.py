@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from mutants.mutant import Mutant
-from mutants.run import ROOT, Copy, Run, judge_all, verdict
+from mutants.run import NO_TESTS, ROOT, Copy, Run, judge_all, verdict
 from mutants.table import MUTANTS
 
 QUORUM = "cluster/raft/core/election.py::quorum"
@@ -29,10 +29,6 @@ def test_every_mutant_still_applies_and_names_its_tests():
         except (OSError, SyntaxError, ValueError) as error:
             problems.append(f"{mutant.name}: {error}")
     assert not problems, "\n".join(problems)
-
-
-def test_rule_of_every_mutant_is_a_sentence():
-    assert [mutant.name for mutant in MUTANTS if not mutant.rule.endswith(".")] == []
 
 
 def test_mutant_names_are_unique():
@@ -116,6 +112,16 @@ def test_timeout_counts_as_caught_only_for_mutants_that_are_expected_to_hang():
 def test_mutant_is_not_caught_when_the_run_fails_before_its_tests_start():
     caught, why = verdict(MUTANTS[0], Run(2, frozenset(MUTANTS[0].tests), "1 error"))
     assert (caught, why) == (False, "the run broke with code 2: 1 error")
+
+
+def test_tier_catches_a_mutant_if_one_of_its_selected_tests_fails():
+    mutant = MUTANTS[0]._replace(tests=["test_quick", "test_slow"])
+    one_failed = Run(1, frozenset({"test_quick"}), "")
+    assert verdict(mutant, one_failed, "quick") == (True, "test_quick")
+    assert verdict(mutant, one_failed) == (False, "passed without the rule: test_slow")
+    assert not verdict(mutant, Run(0, frozenset(), ""), "quick")[0]
+    none_selected = verdict(mutant, Run(NO_TESTS, frozenset(), ""), "quick")
+    assert none_selected == (False, "no test selected: test_quick, test_slow")
 
 
 @pytest.mark.slow

@@ -1,0 +1,313 @@
+"""Who may call the API, and where a client sends its key."""
+
+from mutants.mutant import Mutant
+
+ROLES = ["test_every_endpoint_requires_a_valid_api_key_with_the_right_role"]
+AUTHENTICATOR = "cluster/api/auth/authenticator.py::Authenticator"
+CUT_OFF = ["test_partitioned_node_stops_accepting_replicated_api_keys"]
+FRESHNESS = "cluster/api/auth/revocation.py::KeyFreshness"
+OPEN = ["test_open_long_polls_and_streams_end_when_their_api_key_does"]
+ENDPOINTS = "cluster/api/endpoints"
+DELIVERY = ["test_long_poll_gets_401_and_no_delivery_after_its_api_key_is_revoked"]
+TASK = "cluster/api/pipeline/app.py::RequestTask"
+READER = "cluster/api/endpoints/durable/streams.py::_Reader"
+APPLY = "cluster/state/features/api_keys.py"
+API_KEY_ENDPOINTS = "cluster/api/endpoints/api_keys.py"
+API = "cluster/api/endpoints/durable"
+QUEUES = "cluster/api/writes/declarations/limits.py"
+RECONCILE = "cluster/api/writes/declarations/code_reconciler.py::CodeReconciler"
+AUDIT_READER = ["test_reader_sees_only_the_audit_entries_of_its_role_and_queues"]
+AUDIT_ENDPOINTS = "cluster/api/endpoints/audit.py"
+FLOOD = ["test_flood_of_cancels_spares_a_revocation_and_a_search_says_what_was_dropped"]
+COMMAND = "client/runners/job_command.py"
+
+RULES = (
+    Mutant(
+        "auth-role-unchecked",
+        "A key needs one of the endpoint's roles.",
+        f"{AUTHENTICATOR}.check",
+        "principal.require(permission)",
+        "pass",
+        ROLES,
+    ),
+    Mutant(
+        "auth-role-unchecked-after-catching-up",
+        "The role is also checked after a node has caught up.",
+        f"{AUTHENTICATOR}._check_when_current",
+        "principal.require(permission)",
+        "pass",
+        ["test_new_api_key_works_immediately_on_a_lagging_node"],
+    ),
+    Mutant(
+        "auth-revoked-key-works",
+        "A revoked key is rejected.",
+        f"{AUTHENTICATOR}._valid_key",
+        "if key.revoked_ms:",
+        "if False:",
+        ROLES,
+    ),
+    Mutant(
+        "auth-expired-key-works",
+        "An expired key is rejected.",
+        f"{AUTHENTICATOR}._valid_key",
+        "key.expires_ms <= self._services.now_ms()",
+        "False",
+        ROLES,
+    ),
+    Mutant(
+        "auth-default-allows",
+        "A route without a permission is denied.",
+        f"{AUTHENTICATOR}.check",
+        "if permission is PUBLIC:",
+        "if permission is PUBLIC or permission is None:",
+        ["test_a_route_without_a_permission_is_denied_to_everyone"],
+    ),
+    Mutant(
+        "auth-new-key-rejected",
+        "A node catches up before it calls a key unknown.",
+        f"{AUTHENTICATOR}._check_when_current",
+        "await self._freshness.confirm()",
+        "pass",
+        ["test_new_api_key_works_immediately_on_a_lagging_node"],
+    ),
+    Mutant(
+        "auth-stale-keys-honoured",
+        "A cut-off node stops honouring replicated keys.",
+        f"{FRESHNESS}.is_fresh",
+        "return age_s <= MAX_AGE_S",
+        "return True",
+        CUT_OFF,
+    ),
+    Mutant(
+        "auth-failed-read-confirms",
+        "Only a successful read confirms a node's keys.",
+        f"{FRESHNESS}._finished",
+        "if succeeded:",
+        "if True:",
+        CUT_OFF,
+    ),
+    Mutant(
+        "auth-long-poll-outlives-key",
+        "A long poll ends with its key.",
+        "cluster/api/auth/revocation.py::OpenRequests._check",
+        "request.interrupt(error)",
+        "pass",
+        OPEN,
+    ),
+    Mutant(
+        "auth-stream-outlives-key",
+        "An event stream ends with its key.",
+        f"{ENDPOINTS}/events.py::_Subscription.parts",
+        "self._require_valid_key()",
+        "pass",
+        OPEN,
+    ),
+    Mutant(
+        "auth-delivered-to-revoked-key",
+        "A long poll's key is checked again on delivery.",
+        f"{TASK}._lost_access",
+        "self._watched_for.revalidate()",
+        "pass",
+        DELIVERY,
+    ),
+    Mutant(
+        "auth-revoked-claim-keeps-lease",
+        "Leases granted to a revoked key are released.",
+        f"{TASK}.resume",
+        "deferred.future.abandon()",
+        "pass",
+        DELIVERY,
+    ),
+    Mutant(
+        "auth-withdrawal-under-another-key",
+        "A withdrawal carries the key of its own claim.",
+        "cluster/api/pipeline/claim_release.py::Withdrawals._send_batch",
+        "if item[0][0] == authorization",
+        "",
+        ["test_claim_withdrawal_is_sent_with_the_api_key_of_its_claim"],
+    ),
+    Mutant(
+        "stream-outlives-its-api-key",
+        "A reader whose key is revoked is cut off.",
+        f"{READER}._find_again",
+        "self._call.principal.revalidate()",
+        "pass",
+        ["test_a_node_limits_its_readers_and_cuts_off_a_revoked_key"],
+    ),
+    Mutant(
+        "api-key-revocation-is-not-stored",
+        "A revocation replaces the stored key.",
+        f"{APPLY}::revoke_api_key",
+        "store.api_keys.put(key)",
+        "pass",
+        ["test_created_api_key_works_until_it_is_revoked_or_expires"],
+    ),
+    Mutant(
+        "api-key-revived-by-create",
+        "Creating a key with the hash of a revoked key does not make it valid again.",
+        f"{APPLY}::create_api_key",
+        "(same := keys.with_digest(key.digest)) is not None",
+        "same := None",
+        ["test_revoked_api_key_cannot_be_created_again"],
+    ),
+    Mutant(
+        "api-key-overwritten-by-name",
+        "A new key never replaces an active one.",
+        f"{APPLY}::create_api_key",
+        "named is not None and named.is_active(now_ms)",
+        "False",
+        ["test_api_key_name_is_reusable_only_after_expiry_or_revocation"],
+    ),
+    Mutant(
+        "active-api-key-evicted",
+        "Only revoked and expired keys are removed to make room.",
+        f"{APPLY}::create_api_key",
+        " if not each.is_active(now_ms)",
+        "",
+        ["test_only_inactive_api_keys_are_evicted_for_new_ones"],
+    ),
+    Mutant(
+        "api-keys-left-out-of-snapshots",
+        "A snapshot contains the API keys.",
+        f"{APPLY}::_records",
+        "list(store.api_keys)",
+        "iter(())",
+        ["test_snapshot_has_the_api_keys_as_of_its_start"],
+    ),
+    Mutant(
+        "repeated-create-shows-a-dead-secret",
+        "A response shows a secret only if its hash is the stored one.",
+        f"{API_KEY_ENDPOINTS}::create_api_key",
+        "secret if result.key.digest == digest else None",
+        "secret",
+        ["test_repeated_api_key_create_makes_one_key_and_no_node_stores_its_secret"],
+    ),
+    Mutant(
+        "static-key-seems-revoked",
+        "Revoking a key of the configuration file fails, and says what to do.",
+        f"{API_KEY_ENDPOINTS}::revoke_api_key",
+        "static.name == name",
+        "False",
+        ["test_revoking_an_unknown_static_or_pasted_api_key_explains_the_error"],
+    ),
+    Mutant(
+        "key-follows-any-leader",
+        "The API key goes only to configured URLs.",
+        "client/transport/failover.py::Nodes.forwarded_to",
+        "leader in self.urls and ",
+        "",
+        ["test_api_key_is_not_sent_to_redirect_targets_or_unconfigured_leaders"],
+    ),
+    Mutant(
+        "key-goes-to-default-urls",
+        "The API key is not sent to the default addresses.",
+        "client/api/connection.py::resolve",
+        "elif key is not None:",
+        "elif False:",
+        ["test_api_key_is_not_sent_to_the_default_addresses"],
+    ),
+    Mutant(
+        "worker-key-goes-to-default-urls",
+        "A worker's key is not sent to the default addresses if its modules name no cluster.",
+        "client/api/connection.py::completed",
+        "if chosen.is_default:",
+        "if False:",
+        ["test_worker_with_a_key_refuses_the_default_addresses"],
+    ),
+    Mutant(
+        "key-injects-headers",
+        "A key cannot add headers to a request.",
+        "client/api/connection.py::_checked_key",
+        "_KEY.fullmatch(key)",
+        "_KEY.match(key)",
+        ["test_connection_setting_errors_do_not_reveal_the_api_key"],
+    ),
+    Mutant(
+        "key-in-reprs",
+        "No repr shows the API key.",
+        "client/transport/flow.py::Secret.__repr__",
+        "\"'<hidden>'\"",
+        "str.__repr__(self)",
+        ["test_reprs_hide_the_api_key"],
+    ),
+    Mutant(
+        "commands-inherit-the-key",
+        "An --exec command does not inherit the API key.",
+        "client/runners/command.py::_inherited_environment",
+        " if name not in hidden",
+        "",
+        ["test_exec_command_does_not_inherit_the_api_key"],
+    ),
+    Mutant(
+        "child-without-the-submit-role",
+        "Only a key that may submit jobs creates a child.",
+        f"{API}/checkpoints.py::_parse_child",
+        "call.require(permissions.SUBMIT)",
+        "pass",
+        ["test_a_child_needs_the_submit_role_and_its_queue"],
+    ),
+    Mutant(
+        "follow-ups-without-submit-role",
+        "Follow-ups need the role submit.",
+        "cluster/api/writes/follow_ups.py::_operation",
+        "call.require(permissions.SUBMIT)",
+        "pass",
+        ["test_follow_ups_need_permission_to_submit_to_their_queue"],
+    ),
+    Mutant(
+        "declared-queue-without-admin",
+        "Only the role admin changes a queue, also through a declaration.",
+        f"{QUEUES}::_obstacle",
+        "not rule.may(permissions.ADMIN)",
+        "False",
+        ["test_worker_whose_key_may_not_change_queues_warns_and_works"],
+    ),
+    Mutant(
+        "declaration-by-work-key",
+        "A key that may only work creates no job.",
+        f"{RECONCILE}._obstacle",
+        "if not self._rule.may(permissions.SUBMIT):",
+        "if False:",
+        ["test_api_key_declares_only_what_its_role_and_queues_allow"],
+    ),
+    Mutant(
+        "declared-path-special-attribute",
+        "A declared key cannot read the node's own objects.",
+        "cluster/api/parsing/task_calls.py::_compiled",
+        '".__" in path',
+        "False",
+        ["test_a_key_cannot_come_from_a_special_attribute"],
+    ),
+    Mutant(
+        "audit-entries-of-admins",
+        "Only an admin sees the entries about keys, members and backups.",
+        f"{AUDIT_ENDPOINTS}::_visible",
+        "entry.admins_only and",
+        "False and",
+        AUDIT_READER,
+    ),
+    Mutant(
+        "dropped-audit-entries-of-admins",
+        "Only an admin sees the summaries about keys, members and backups.",
+        f"{AUDIT_ENDPOINTS}::_visible_summary",
+        "dropped.admins_only and",
+        "False and",
+        FLOOD,
+    ),
+    Mutant(
+        "command-user-is-ignored",
+        "A command runs only as its job's user.",
+        f"{COMMAND}::JobCommandRunner._start",
+        "self._accounts.get(job.user)",
+        "self._own",
+        ["test_command_is_refused_rather_than_run_differently_from_its_job_settings"],
+    ),
+    Mutant(
+        "command-goes-to-any-worker",
+        "Only a worker that allows commands can claim one.",
+        f"{COMMAND}::Command.requires",
+        "else (COMMANDS_TAG,)",
+        "else ()",
+        ["test_only_a_worker_for_commands_and_for_that_user_can_claim_the_job"],
+    ),
+)

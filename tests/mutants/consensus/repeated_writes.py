@@ -1,0 +1,191 @@
+"""A write takes effect once, however often it is sent, and reports its true outcome."""
+
+from mutants.mutant import Mutant
+
+REPEATED = "test_repeated_admin_write_has_no_effect_and_gets_the_first_response"
+RECEIPTS = "cluster/state/apply/receipts.py"
+WRITE = "cluster/api/writes/admin.py::Write"
+JOBS = "cluster/state/apply/jobs.py"
+KEYS = "cluster/state/indexes/idempotency_keys.py"
+MACHINE = "cluster/state/machine.py"
+BATCH = "client/api/batching.py::_Batch"
+FORWARD = "cluster/api/pipeline/forwarder.py"
+
+RULES = (
+    Mutant(
+        "receipts-are-not-consulted",
+        "An operation whose request id has a receipt is not applied.",
+        f"{RECEIPTS}::apply_once",
+        "if recorded is None:",
+        "if True:",
+        [REPEATED, "test_delayed_duplicate_request_does_not_undo_a_later_write"],
+    ),
+    Mutant(
+        "receipt-for-a-full-cluster",
+        "A write that was rejected for capacity leaves no receipt.",
+        f"{RECEIPTS}::_is_final",
+        " not in _RETRYABLE",
+        " is not None",
+        ["test_write_rejected_for_capacity_can_be_retried_with_the_same_request_id"],
+    ),
+    Mutant(
+        "receipt-for-an-outdated-backfill",
+        "A backfill that is planned again leaves no receipt.",
+        f"{RECEIPTS}::_is_final",
+        "return False",
+        "return True",
+        ["test_backfill_is_replanned_under_the_same_request_id_after_a_job_edit"],
+    ),
+    Mutant(
+        "receipts-are-kept-for-ever",
+        "Receipts are bounded by number and by age.",
+        "cluster/state/apply/retention.py::trim",
+        "store.receipts.trim(",
+        "store.requests.trim(",
+        ["test_request_receipts_are_evicted_by_count_and_by_age"],
+    ),
+    Mutant(
+        "receipt-of-another-request",
+        "A receipt answers only the request that it was made for.",
+        f"{WRITE}._read",
+        "recorded.fingerprint not in _fingerprints(self._request)",
+        "False",
+        ["test_request_id_reused_for_a_different_admin_write_gets_422"],
+    ),
+    Mutant(
+        "stale-leader-refuses-a-repeat",
+        "A rejection is final only if a leader that is confirmed current has no receipt.",
+        f"{WRITE}.run",
+        "await self._services.confirm_current()",
+        "pass",
+        ["test_lagging_leader_checks_for_a_receipt_before_rejecting_a_repeated_write"],
+    ),
+    Mutant(
+        "receipts-below-their-level",
+        "No receipt is proposed, or promised, below feature level 2.",
+        "cluster/api/writes/admin.py::_request_id",
+        " and services.state.level >= feature_levels.RECEIPTS",
+        "",
+        ["test_below_feature_level_2_admin_writes_are_not_deduplicated"],
+    ),
+    Mutant(
+        "forwarded-write-is-resent",
+        "A forwarding node sends a write once.",
+        "cluster/api/pipeline/forwarder.py::Forwarder._send",
+        "(_never_resend,) if write else ()",
+        "()",
+        ["test_forwarded_write_is_not_resent_when_its_response_is_lost"],
+    ),
+    Mutant(
+        "key-makes-a-second-job",
+        "One idempotency key makes one job.",
+        f"{JOBS}::create",
+        "if known is not None:",
+        "if False:",
+        ["test_repeated_creates_with_one_idempotency_key_make_one_job"],
+    ),
+    Mutant(
+        "reused-key-is-accepted",
+        "An idempotency key that is reused for a different request is rejected.",
+        f"{JOBS}::status_of_repeat",
+        "if fingerprint != short_fingerprint(new.fingerprint):",
+        "if False:",
+        ["test_idempotency_key_reused_for_a_different_request_is_rejected"],
+    ),
+    Mutant(
+        "repeated-request-creates-again",
+        "A repeated create returns its first result and creates nothing.",
+        f"{JOBS}::create_jobs",
+        "if known is not None:",
+        "if False:",
+        ["test_create_repeated_with_its_request_id_returns_the_first_jobs"],
+    ),
+    Mutant(
+        "keys-never-expire",
+        "An idempotency key expires at the same log time on every node.",
+        f"{KEYS}::IdempotencyKey.holds",
+        "return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED",
+        "return True",
+        ["test_idempotency_key_expires_on_time_even_before_it_is_trimmed"],
+    ),
+    Mutant(
+        "requests-never-expire",
+        "A request id expires at the same log time on every node.",
+        "cluster/state/indexes/dedup.py::DedupCache.find",
+        "if record is None or record.since_ms + window_ms <= now_ms:",
+        "if record is None:",
+        ["test_create_request_ids_are_forgotten_by_age_and_by_job_count"],
+    ),
+    Mutant(
+        "log-is-applied-twice",
+        "An entry that was already applied halts the state machine.",
+        f"{MACHINE}::StateMachine.apply",
+        "if index > previous:",
+        "if True:",
+        ["test_entry_with_an_already_applied_index_halts_the_state_machine"],
+    ),
+    Mutant(
+        "request-id-for-other-jobs",
+        "A request id that is reused for other jobs is refused, not answered with the first.",
+        "cluster/state/apply/jobs.py::create_jobs",
+        "first.checksum not in (0, checksum)",
+        "False",
+        ["test_request_id_reused_for_another_job_gets_422_naming_the_first_job"],
+    ),
+    Mutant(
+        "lost-batch-is-split",
+        "The jobs of a batch that may have been applied are not sent under another request id.",
+        f"{BATCH}._note_lost",
+        "self._maybe_applied = True",
+        "pass",
+        ["test_jobs_of_a_lost_request_are_never_sent_under_another_id"],
+    ),
+    Mutant(
+        "rejected-repeat-gets-a-new-id",
+        "After a lost response, jobs keep the batch's request id until one is accepted.",
+        f"{BATCH}._supersede",
+        "lost.request_id",
+        "client.new_request_id()",
+        ["test_jobs_of_a_lost_request_are_never_sent_under_another_id"],
+    ),
+    Mutant(
+        "interrupted-batch-gets-a-new-id",
+        "A thread that takes over a batch repeats the same request.",
+        f"{BATCH}._send_together",
+        "self._request or self._new_request(client)",
+        "self._new_request(client)",
+        ["test_another_thread_repeats_the_request_of_one_that_is_interrupted"],
+    ),
+    Mutant(
+        "children-share-request-ids",
+        "A forked child does not repeat its parent's request ids.",
+        "client/api/base.py::BaseClient._check_fork",
+        "self.rng = SystemRandom()",
+        "pass",
+        ["test_forked_children_get_their_own_responses"],
+    ),
+    Mutant(
+        "writes-without-a-request-id",
+        "Every write that the client may repeat carries a request id.",
+        "client/api/base.py::BaseClient._call",
+        "call = call._replace(request_id=self.new_request_id())",
+        "pass",
+        ["test_every_write_is_retried_with_the_same_request_id"],
+    ),
+    Mutant(
+        "write-waits-for-the-pool",
+        "A write is never repeated to save the memory of its response.",
+        "cluster/api/pipeline/app.py::RequestTask._reserve",
+        " or self._route.write",
+        "",
+        ["test_write_is_never_repeated_and_its_dropped_response_is_reported_undelivered"],
+    ),
+    Mutant(
+        "lost-write-is-reported-as-not-applied",
+        "A write whose response was lost has an unknown outcome.",
+        f"{FORWARD}::Forwarder._send",
+        "if write:",
+        "if False:",
+        ["test_lost_leader_response_makes_a_write_unknown_and_a_read_unavailable"],
+    ),
+)
