@@ -21,7 +21,7 @@ class Mutant(NamedTuple):
     old: str
     """The text to replace. It must occur exactly once in that function."""
     new: str
-    tests: Sequence[str]
+    tests: Sequence[str] = ()
     """Names of test functions. Each must fail without the rule."""
     hangs: bool = False
     """Whether a timeout counts as a failure of the tests."""

@@ -14,6 +14,7 @@ import pytest
 from mutants.mutant import Mutant
 from mutants.run import NO_TESTS, ROOT, Copy, Run, judge_all, verdict
 from mutants.table import MUTANTS
+from support.sim.unsafe_features import FEATURE_BUGS
 
 QUORUM = "cluster/raft/core/election.py::quorum"
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
@@ -21,10 +22,11 @@ BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 
 def test_every_mutant_still_applies_and_names_its_tests():
     problems = []
-    for mutant in sorted(MUTANTS, key=lambda mutant: mutant.file):  # each file is parsed once
+    # Sorted, so that each file is parsed once.
+    for mutant in sorted((*MUTANTS, *FEATURE_BUGS), key=lambda mutant: mutant.file):
         try:
             mutant.applied_to((ROOT / mutant.file).read_text("utf-8"))
-            if not mutant.node_ids(ROOT):
+            if not mutant.node_ids(ROOT) and mutant not in FEATURE_BUGS:
                 problems.append(f"{mutant.name}: it names no test")
         except (OSError, SyntaxError, ValueError) as error:
             problems.append(f"{mutant.name}: {error}")

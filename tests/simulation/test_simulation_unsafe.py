@@ -26,36 +26,6 @@ BEYOND_RANDOM_SEEDS = {
 }
 """Bugs that random seeds rarely find, each with its directed test in `tests/raft`."""
 
-TIMETABLES_BEYOND_RANDOM_SEEDS = {
-    "backfill-duplicates-occurrences",
-    "trigger-duplicates-an-occurrence",
-    "started-job-is-rescheduled",
-    "budget-is-never-spent",
-    "deleted-occurrence-leaves-no-history",
-    "edit-loses-the-pending-occurrence",
-    "edit-goes-back-in-time",
-    "edit-withdraws-a-due-occurrence",
-    "schedule-history-is-unbounded",
-    "past-runs-without-budget",
-    "paused-schedule-advances",
-    "running-is-not-cancelled",
-    "overlap-slot-is-not-passed-on",
-    "replay-overtakes-the-key-holder",
-    "stale-advance-is-applied",
-    "schedule-advances-twice",
-    "timetable-skips-a-backfill",
-    "empty-advance-is-accepted",
-    "two-of-a-job-are-leased",
-    "leased-occurrence-is-withdrawn",
-    "late-occurrence-ignores-a-trigger",
-}
-"""More bugs that random seeds rarely find. The mutant table names their directed tests.
-
-Most of these rules are a second line of defence: the dispatcher never leases a second execution of
-a job, the planner never advances a timetable from a stale position, and the leader never proposes a
-backfill of a time that has an execution. Some violations cannot be observed from outside.
-"""
-
 
 @pytest.fixture(scope="module")
 def patchable() -> Iterator[Pool]:
@@ -77,7 +47,7 @@ def test_scenario_is_not_stuck_without_its_bug(name: str):
 
 
 def test_every_injected_bug_is_covered_by_seeds_or_a_directed_test():
-    beyond = {*BEYOND_RANDOM_SEEDS, *TIMETABLES_BEYOND_RANDOM_SEEDS}
+    beyond = BEYOND_RANDOM_SEEDS.keys()
     assert BUGS.keys() | beyond == set(UNSAFE)
     assert not BUGS.keys() & beyond
     directed = "".join(path.read_text("utf-8") for path in RAFT_TESTS.rglob("test_*.py"))

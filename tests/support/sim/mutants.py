@@ -1,4 +1,4 @@
-"""Applies mutants from the mutant table to the running process.
+"""Applies mutants to the running process.
 
 `tests/mutants` patches a copy of the source and runs tests on it. This module instead swaps the
 code object of the mutated function temporarily, which also affects modules that have imported it.
@@ -10,90 +10,30 @@ import importlib
 from pathlib import Path
 from typing import Any
 
-from mutants.dispatch import batch_rules, deploy_rules, room_rules, task_rules, timetable_rules
 from mutants.mutant import Mutant
-from mutants.raft import change_rules, flow_rules
-from mutants.state import (
-    audit_rules,
-    debounce_rules,
-    declaration_rules,
-    idempotency_rules,
-    lifecycle_rules,
-    outbox_rules,
-    wait_rules,
-    workflow_rules,
-)
+from mutants.table import MUTANTS
+from support.sim.unsafe_features import FEATURE_BUGS
 
 ROOT = Path(__file__).parents[3]
-_OTHERS = (
-    "receipts-are-not-consulted",
-    "silence-counts-as-loss",
-    "task-goes-to-any-claim",
-    "child-released-at-first-parent",
-    "children-ignore-added-steps",
-    "failed-parent-releases-its-child",
-    "retry-repeats-finished-work",
-    "stale-completion-adds-follow-ups",
-    "step-result-lost-with-its-job",
-    "expired-step-strands-its-workflow",
-    "submit-merges-into-a-leased-job",
-    "merge-keeps-the-due-time",
-    "outbox-stale-send-is-accepted",
+_CORE_BUGS = (
+    "retry-loses-the-overlap-slot",
+    "times-before-the-creation",
     "truncated-change-stays",
     "removed-node-is-not-notified",
-    "cancel-skips-the-cleanup",
-    "waits-outlive-the-cancellation",
+    "receipts-are-not-consulted",
     "waiting-holder-frees-its-key",
-    "holder-blocks-its-children",
-    "progress-renews-nothing",
-    "last-progress-is-dropped",
-    "repeated-cancel-is-audited",
-    "cancel-is-not-audited",
-    "misfit-is-not-declined",
-    "declined-job-returns-to-its-code",
-    "child-has-no-version",
-    "any-job-is-a-leftover",
-    "restart-value-keeps-the-pin",
-    "in-charge-draining-declares",
-    "in-charge-earlier-wins",
-    "lost-batch-uses-every-attempt",
-    "failed-call-fails-every-job",
-    "batch-mixes-keys",
-    "ended-run-is-still-counted",
-    "end-without-a-table-wakes-nothing",
-    "overdue-child-starts-again",
-    "room-is-kept-for-an-idle-lease",
+    "stale-completion-adds-follow-ups",
 )
 _SECOND_DEFENCES = {
     "batch-mixes-keys": "edited-items-share-a-call",
     "room-is-kept-for-an-idle-lease": "room-stall-lasts",
 }
 """Rules that would hide the loss of another, and are removed with it."""
-_ALL: dict[str, Mutant] = {
-    mutant.name: mutant
-    for mutant in (
-        *timetable_rules.RULES,
-        *debounce_rules.RULES,
-        *change_rules.RULES,
-        *flow_rules.RULES,
-        *idempotency_rules.RULES,
-        *lifecycle_rules.RULES,
-        *outbox_rules.RULES,
-        *task_rules.RULES,
-        *batch_rules.RULES,
-        *audit_rules.RULES,
-        *deploy_rules.RULES,
-        *declaration_rules.RULES,
-        *room_rules.RULES,
-        *wait_rules.RULES,
-        *workflow_rules.RULES,
-    )
-}
-BY_NAME = {
-    name: mutant
-    for name, mutant in _ALL.items()
-    if mutant in timetable_rules.RULES or name in _OTHERS
-}
+_ALL = {mutant.name: mutant for mutant in (*MUTANTS, *FEATURE_BUGS)}
+NAMES = (
+    *_CORE_BUGS,
+    *(bug.name for bug in FEATURE_BUGS if bug.name not in _SECOND_DEFENCES.values()),
+)
 
 
 def without_rule(name: str) -> list[tuple[Any, str, Any]]:

@@ -1,8 +1,7 @@
 """Known bugs that can be patched into a run, to show that the checkers detect them.
 
 Each is an external patch of production code. The first ones restore the behaviour of unmodified
-pysyncobj (the ids are those of decision 0002). The others remove one rule each; those for
-timetables come from the mutant table.
+pysyncobj (the ids are those of decision 0002). The others remove one rule each.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 
 from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
-from support.sim.mutants import BY_NAME, without_rule
+from support.sim.mutants import NAMES, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
 from support.sim.unsafe_limits import LIMIT_BUGS
 from timeball.client.api import batching, stored_values
@@ -289,7 +288,7 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "job-sent-alone-gets-a-new-time-limit": _job_sent_alone_gets_a_new_time_limit,
     **DURABLE_BUGS,
     **LIMIT_BUGS,
-    **{name: partial(without_rule, name) for name in BY_NAME},
+    **{name: partial(without_rule, name) for name in NAMES},
 }
 """The patches, by name."""
 
