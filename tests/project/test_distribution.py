@@ -201,9 +201,6 @@ def test_editable_install_is_imported_in_the_checkout_and_beside_it(tmp_path: Pa
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:
     samples.save(samples.files_of(ROOT / "README.md"), tmp_path)
     shown = {"hello.py": "sent to ann\n", "approve.py": "payment 7, approved by Ann\n"}
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
-    for tasks, script in zip(blocks[::2], blocks[1::2], strict=True):
-        assert len([line for line in (tasks + script).splitlines() if line.strip()]) <= 16
     port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}

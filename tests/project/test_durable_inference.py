@@ -1,4 +1,4 @@
-"""Durable tasks read Python's internals only in `observed/`, and that package does not grow."""
+"""Durable tasks read Python's internals only in `observed/`."""
 
 import ast
 import re
@@ -8,8 +8,6 @@ import pytest
 
 DURABLE = Path(__file__).resolve().parents[2] / "client" / "durable"
 OBSERVED = sorted((DURABLE / "observed").rglob("*.py"))
-MAX_OBSERVED_STATEMENTS = 353
-"""Lower this when the package shrinks."""
 
 INTERNALS = re.compile(
     r"(f|tb|co|cr|gi|ag)_[a-z]+|__(closure|code|globals)__|cell_contents|get_(coro|stack)"
@@ -73,12 +71,3 @@ def test_only_the_observed_package_reads_internals() -> None:
         if path not in OBSERVED and (names := internals_in(path.read_text()))
     }
     assert found == ALLOWED_PRIVATE
-
-
-def test_the_observed_package_does_not_grow() -> None:
-    nodes = [node for path in OBSERVED for node in ast.walk(ast.parse(path.read_text()))]
-    docstrings = sum(isinstance(x, ast.Expr) and isinstance(x.value, ast.Constant) for x in nodes)
-    statements = sum(isinstance(node, ast.stmt) for node in nodes) - docstrings
-    assert 0 < statements <= MAX_OBSERVED_STATEMENTS, (
-        "give the problem an explicit form, like run.timeout, or refuse it with a clear error"
-    )

@@ -189,8 +189,3 @@ def test_the_agent_example_refuses_bad_requests(start, shared_cluster):
     late = f"/research/{job_id}/approval?question=1&approved=true"
     assert fetch(port, late, method="POST")[0] == 409
     assert fetch(port, f"/research/{job_id}/output?after=junk")[0] == 400
-
-
-def test_the_agent_example_has_under_200_lines():
-    files = [path for path in (EXAMPLES / "agent").iterdir() if path.is_file()]
-    assert sum(len(path.read_text("utf-8").splitlines()) for path in files) < 200

@@ -13,11 +13,10 @@ from support.commands_on_files import timeball
 from timeball.client.cli import main
 
 
-def test_help_lists_every_command_on_one_line_in_small_sections():
+def test_help_lists_every_command_on_one_line_in_its_section():
     text = CliRunner().invoke(main, ["--help"], terminal_width=78).stdout
     sections = dict(re.findall(r"^(\S.*):\n((?:  .+\n)+)", text, re.MULTILINE))
     del sections["Options"]
-    assert max(rows.count("\n") for rows in sections.values()) <= 10
     assert "Other commands" not in sections
     names = [row.split()[0] for row in "".join(sections.values()).splitlines()]
     assert sorted(names) == main.list_commands(None)

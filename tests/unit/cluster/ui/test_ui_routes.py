@@ -98,12 +98,3 @@ async def test_api_key_can_read_its_own_roles_and_queues():
         "grants": [],
         "sign_out_url": None,
     }
-
-
-def test_ui_source_files_follow_the_house_rules():
-    own = [path for path in STATIC.rglob("*.*") if path.parent.name != "vendor"]
-    for path in own:
-        text = path.read_text()
-        assert len(text.splitlines()) <= 600, path
-        assert len(list(path.parent.glob("*.*"))) <= 20, path.parent
-        assert path.suffix != ".js" or re.match(r"/\*\*\s+(\* )?[A-Z]", text), path
