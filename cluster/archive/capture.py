@@ -17,9 +17,9 @@ from timeball.cluster.archive.rebuild import SUMMARY_FIELDS
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import (
+    UNCOUNTED,
     Attempt,
     Execution,
     Job,

@@ -18,9 +18,9 @@ from timeball.client import messages
 from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
-from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
+    UNCOUNTED,
     Execution,
     ExecutionState,
     Job,

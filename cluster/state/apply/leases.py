@@ -37,12 +37,12 @@ from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model import dead_reasons
-from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.batches import refund_if_shared
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import (
+    UNCOUNTED,
     Attempt,
     Execution,
     ExecutionState,

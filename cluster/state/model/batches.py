@@ -11,8 +11,7 @@ from __future__ import annotations
 from math import isqrt
 from typing import Final
 
-from timeball.cluster.state.model.attempts import Attempt, Outcome
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Attempt, Execution, Outcome
 
 _LOST: Final = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _LOSSES_UNTIL_ALONE: Final = 2

@@ -21,14 +21,17 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.model.attempts import Attempt as Attempt
-from timeball.cluster.state.model.attempts import AttemptRecord as AttemptRecord
-from timeball.cluster.state.model.attempts import Outcome as Outcome
 from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.durable import ExecutionTable
 from timeball.cluster.state.schema.bounds import MAX_TIME_MS
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.definitions import (
+    AttemptError,
+    Definition,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.durable import (
     Activity,
     TableRecord,  # noqa: F401 — named by a layout
@@ -58,7 +61,24 @@ class ExecutionState(enum.IntEnum):
     SKIPPED = 6
 
 
+class Outcome(enum.IntEnum):
+    """How an attempt ended."""
+
+    OPEN = 0
+    SUCCEEDED = 1
+    FAILED = 2
+    LEASE_EXPIRED = 3
+    TIMED_OUT = 4
+    RELEASED = 5
+    CANCELLED = 6
+    SUSPENDED = 7  # feature level 7
+
+
+UNCOUNTED: Final = (Outcome.RELEASED, Outcome.SUSPENDED)
+"""The outcomes that use no attempt."""
+
 # Module constants: reading an enum member from its class takes ten times as long.
+_OPEN: Final = Outcome.OPEN
 _ACTIVE: Final = JobState.ACTIVE
 _DEAD: Final = ExecutionState.DEAD
 _CANCELLED: Final = ExecutionState.CANCELLED
@@ -66,6 +86,99 @@ DEADLINE_EXCEEDED: Final = "deadline_exceeded"
 RUN_OVERDUE: Final = "workflow_deadline_exceeded"
 """The reason of a step that was cancelled at the deadline of its schedule's run."""
 OVERDUE_REASONS: Final = (DEADLINE_EXCEEDED, RUN_OVERDUE)
+
+AttemptRecord: Any = layout(
+    __name__,
+    "AttemptRecord",
+    ("token", "int"),
+    ("worker", "str"),
+    ("lease_ms", "int"),
+    ("claimed_ms", "int"),
+    ("started_ms", "int"),
+    ("finished_ms", "int"),
+    ("outcome", "Outcome"),
+    ("error", "AttemptError | None"),
+    ("number", "int"),
+    ("progress", "bytes"),
+    ("reserved", "bool", False),  # feature level 2
+    ("output", "bytes", b""),  # feature level 4
+)
+
+
+@mypyc_attr(acyclic=True)
+class Attempt:
+    """One lease of an execution and its outcome. Times are log time in epoch ms (0: not yet).
+
+    `claimed_ms` is when the worker may start: the time of the grant, or the due time if the
+    execution was leased ahead. `number` counts from 1 and continues through releases and replays;
+    only the latest attempts are kept. `error` is None unless the worker reported one, which keeps
+    most attempts small. `progress` is the latest reported progress in MessagePack (b"": none).
+    `reserved` means that the worker may buffer the lease (see `leases`). `output` is UTF-8.
+    """
+
+    __slots__ = slots(AttemptRecord)
+
+    def __init__(
+        self,
+        token: int,
+        worker: str,
+        lease_ms: int,
+        claimed_ms: int,
+        number: int = 1,
+        reserved: bool = False,
+    ) -> None:
+        """Create the attempt for a new lease."""
+        self.token = token
+        self.worker = worker
+        self.lease_ms = lease_ms
+        self.claimed_ms = claimed_ms
+        self.started_ms = 0
+        self.finished_ms = 0
+        self.outcome = _OPEN
+        self.error: AttemptError | None = None
+        self.number = number
+        self.progress = b""
+        self.output = b""
+        self.reserved = reserved
+
+    def stored(self) -> tuple[Any, ...]:
+        """Return the fields of an `AttemptRecord`, without trailing defaults."""
+        fields: tuple[Any, ...] = (
+            self.token,
+            self.worker,
+            self.lease_ms,
+            self.claimed_ms,
+            self.started_ms,
+            self.finished_ms,
+            self.outcome,
+            self.error,
+            self.number,
+            self.progress,
+        )
+        if len(self.output) > 0:
+            return (*fields, self.reserved, self.output)
+        return (*fields, True) if self.reserved else fields
+
+    @staticmethod
+    def from_record(record: AttemptRecord) -> Attempt:
+        """Undo `stored`."""
+        attempt = Attempt(record.token, record.worker, record.lease_ms, record.claimed_ms)
+        attempt.started_ms = record.started_ms
+        attempt.finished_ms = record.finished_ms
+        attempt.outcome = record.outcome
+        attempt.error = record.error
+        attempt.number = record.number
+        attempt.progress = record.progress
+        attempt.reserved = record.reserved
+        attempt.output = record.output
+        return attempt
+
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it."""
+        self.claimed_ms = min(self.claimed_ms, now_ms)
+        self.started_ms = min(self.started_ms, now_ms)
+        self.finished_ms = min(self.finished_ms, now_ms)
+
 
 ExecutionRecord: Any = layout(
     __name__,
