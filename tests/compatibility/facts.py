@@ -14,15 +14,8 @@ from pathlib import Path
 
 Interface = dict[str, list[str]]
 
-RELEASES = Path(__file__).parent / "releases"
 REQUIRES = "requires "
 CALLER_OBLIGATIONS = (REQUIRES, "returns ")
-
-
-def releases() -> list[Path]:
-    """The directory of each recorded release."""
-    directories = (path for path in RELEASES.iterdir() if path.is_dir())
-    return sorted(directories, key=lambda path: [int(part) for part in path.name.split(".")])
 
 
 def breaking_changes(released: Interface, current: Interface) -> list[str]:

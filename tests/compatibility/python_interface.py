@@ -34,6 +34,7 @@ PROTOCOLS = {
     *("__call__", "__enter__", "__exit__", "__aenter__", "__aexit__"),
     *("__iter__", "__aiter__", "__len__", "__contains__", "__getitem__"),
 }
+ALIAS = "same object as "
 _MISSING = object()
 
 
@@ -61,7 +62,7 @@ def describe(names: Iterable[str]) -> Interface:
         if not (inspect.isclass(value) or inspect.isroutine(value)):
             interface[name] = []
         elif first_names.setdefault(id(value), name) != name:
-            interface[name] = [f"same object as {first_names[id(value)]}"]
+            interface[name] = [f"{ALIAS}{first_names[id(value)]}"]
         elif inspect.isclass(value):
             cls = _interpreted(value)
             interface[name] = _class_facts(cls)

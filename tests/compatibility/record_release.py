@@ -2,7 +2,7 @@
 
 Run `make record-release` on the release commit. It writes `releases/<version>/`: the interface as
 facts, the data directories of a three-node cluster, the records that those hold, and the digests of
-a sample application.
+a sample application. Of the JSON files, it writes only what differs from the previous release.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import aiohttp
 
-from compatibility import facts, python_interface, sample_data, server_interface
+from compatibility import python_interface, recorded_releases, sample_data, server_interface
 from compatibility.digests.processes import record_digests
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -58,7 +58,7 @@ async def record_cluster(directory: Path) -> tuple[dict[str, dict], str]:
 
 
 def main() -> None:
-    target = facts.RELEASES / version("timeball")
+    target = recorded_releases.RELEASES / version("timeball")
     if target.exists():
         sys.exit(f"{target} exists and must not change: raise the version in pyproject.toml first")
     with tempfile.TemporaryDirectory() as directory:
@@ -68,7 +68,7 @@ def main() -> None:
     files["digests"] = record_digests()
     target.mkdir(parents=True)
     for name, content in files.items():
-        facts.write(target / f"{name}.json", content)
+        recorded_releases.write(target, name, content)
     (target / "data.zip.base64").write_text(archive, "ascii")
     print(f"recorded {target}")
 

@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from compatibility import facts, sample_data, server_interface
+from compatibility import facts, recorded_releases, sample_data, server_interface
 from timeball.client.messages import Membership
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import free_ports
@@ -133,13 +133,13 @@ async def finish_open_work(api, work):
     assert all(one["token"] > leased["token"] for one in due)
 
 
-@pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
+@pytest.mark.parametrize("release", recorded_releases.releases(), ids=lambda path: path.name)
 async def test_data_directories_of_a_release_open_with_their_records_and_metrics_intact(
     release, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("timeball.cluster.server.node.configure_gc", lambda: None)
     sample_data.unpack((release / "data.zip.base64").read_text("ascii"), tmp_path)
-    recorded = facts.read(release / "cluster.json")
+    recorded = recorded_releases.read(release, "cluster")
     async with running(tmp_path / "timeball.toml", recorded["stopped_ms"]) as cluster:
         nodes = cluster.nodes
         # A node that cannot read its snapshot falls back to the journal, which would hide it.
@@ -149,11 +149,11 @@ async def test_data_directories_of_a_release_open_with_their_records_and_metrics
         if release.name in GROWN:
             await cluster.grow("new")
         for node, api in nodes.items():
-            for path, record in facts.read(release / "records.json").items():
+            for path, record in recorded_releases.read(release, "records").items():
                 assert restricted(await api.get(path), record) == record, (node.me.name, path)
 
         metrics = server_interface.metrics([await api.metrics() for api in nodes.values()])
-        changes = facts.breaking_changes(facts.read(release / "metrics.json"), metrics)
+        changes = facts.breaking_changes(recorded_releases.read(release, "metrics"), metrics)
         assert not changes, "\n".join(changes)
 
         for work in recorded["open_work"].values():

@@ -5,21 +5,43 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from compatibility import facts, python_interface, server_interface
+from compatibility import facts, python_interface, recorded_releases, server_interface
 from timeball.client import messages
 
-each_release = pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
+each_release = pytest.mark.parametrize(
+    "release", recorded_releases.releases(), ids=lambda path: path.name
+)
 
 
 def test_at_least_one_release_interface_is_recorded():
-    assert "0.1.0" in [path.name for path in facts.releases()]
+    assert "0.1.0" in [path.name for path in recorded_releases.releases()]
+
+
+def test_release_stores_only_its_differences_and_is_read_in_full(tmp_path):
+    contents = {
+        "0.9.0": {"kept": ["a"], "changed": ["b"], "dropped": []},
+        "0.10.0": {"kept": ["a"], "changed": ["c"], "added": []},
+        "0.10.1": {"kept": ["a"], "changed": ["c"], "added": []},
+        "0.11.0": {"dropped": []},
+    }
+    for name, content in contents.items():
+        (tmp_path / name).mkdir()
+        recorded_releases.write(tmp_path / name, "cli", content)
+    assert {name: recorded_releases.read(tmp_path / name, "cli") for name in contents} == contents
+    stored = facts.read(tmp_path / "0.10.0/cli.json")
+    assert stored == {"changed": ["c"], "added": [], "dropped": None}
+    assert list((tmp_path / "0.10.1").iterdir()) == []
+    with pytest.raises(ValueError, match=r"cannot be recorded after 0\.11\.0"):
+        recorded_releases.write(tmp_path / "0.10.1", "cli", {})
 
 
 @each_release
 def test_released_python_names_and_arguments_still_exist(release):
-    released = facts.read(release / "python.json")
+    released = recorded_releases.read(release, "python")
     released.pop("timeball.client:TaskJob.state", None)  # it only raised an error with a hint
     names = [name for name in released if "." not in name.partition(":")[2]]
+    # An object is described under its first name, and each later name refers to that.
+    names.sort(key=lambda name: "".join(released[name]).startswith(python_interface.ALIAS))
     changes = facts.breaking_changes(released, python_interface.describe(names))
     assert not changes, "\n".join(changes)
 
@@ -27,7 +49,7 @@ def test_released_python_names_and_arguments_still_exist(release):
 @each_release
 @pytest.mark.parametrize("part", server_interface.STATIC)
 def test_released_commands_routes_settings_and_stored_fields_still_exist(release, part):
-    released = facts.read(release / f"{part}.json")
+    released = recorded_releases.read(release, part)
     # These only read the leading fields of the state's records, which are listed themselves.
     released = {name: one for name, one in released.items() if not name.startswith("archive._")}
     changes = facts.breaking_changes(released, server_interface.STATIC[part]())
@@ -37,7 +59,7 @@ def test_released_commands_routes_settings_and_stored_fields_still_exist(release
 @each_release
 def test_request_field_added_after_a_release_is_sent_only_when_it_is_set(release):
     """A server of that release rejects a field that it does not know, even if it is null."""
-    released = facts.read(release / "http.json")
+    released = recorded_releases.read(release, "http")
     always_sent = [
         f"{name}.{field.encode_name}"
         for name, kind in vars(messages).items()

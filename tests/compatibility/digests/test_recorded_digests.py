@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from compatibility import facts
+from compatibility import facts, recorded_releases
 from compatibility.digests.processes import record_digests
 from support.auth_nodes import ADMIN, HOURLY, AuthNodes
 from support.raft_harness import virtual
@@ -19,11 +19,11 @@ from timeball.cluster.state.schema.canonical import canonical_settings
 
 
 def test_sample_application_has_the_digests_of_every_release():
-    current, names = record_digests(), [path.name for path in facts.releases()]
-    changes = []
-    for release in facts.releases()[names.index("0.13.0") :]:
-        recorded = facts.read(release / "digests.json")
+    current, changes = record_digests(), []
+    for release in recorded_releases.releases():
+        recorded = recorded_releases.read(release, "digests")
         changes += [f"{release.name}: {x}" for x in facts.breaking_changes(recorded, current)]
+    assert recorded
     assert not changes, "\n".join(changes)
 
 
