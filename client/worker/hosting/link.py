@@ -51,15 +51,20 @@ class Abandoned(msgspec.Struct, frozen=True):
     """The leases of handlers that end only with their process. They are reported after that."""
 
     access: dict[str, str]
+    """The worker's connection settings, with its API key. msgspec encodes no subclass of `str`."""
     timed_out: list[Hold]
     released: list[Hold]
+
+    def __repr__(self) -> str:
+        """Leave out the key: error trackers send the variables of a traceback."""
+        return f"Abandoned(timed_out={self.timed_out}, released={self.released})"
 
     @classmethod
     def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
         """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
         errors = [(lease.hold, lease.context.error) for lease in leases][:MAX_BATCH]
         return cls(
-            connection.as_environment(),
+            {name: str(value) for name, value in connection.as_environment().items()},
             [hold for hold, error in errors if isinstance(error, AttemptTimedOut)],
             [hold for hold, error in errors if error is None],
         )

@@ -1,0 +1,70 @@
+"""A worker with an API key and a private CA replaces its process, and reports what it abandons."""
+
+import pytest
+import pytest_asyncio
+
+from support.tasks.worker_programs import open_project
+from timeball.client import Client
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+TASKS = """\
+import os, time
+from timeball.client import task
+
+@task(queue="{queue}")
+def hang():
+    os.chdir("/")  # the worker's files have relative paths
+    print("hanging", flush=True)
+    time.sleep(600)
+
+@task(queue="{queue}")
+def healthy():
+    return "well"
+"""
+WORKER = "worker tasks --api-key-file worker.key --ca-file ca.pem"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("secure")
+    async with LocalCluster.in_directory(directory, names=("a",), secure=True) as started:
+        yield started
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def project(tmp_path, cluster):
+    async with (
+        Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as admin,
+        open_project(tmp_path, cluster.urls) as project,
+    ):
+        project.client = admin
+        created = await admin.create_api_key(project.queue, "work")
+        (tmp_path / "worker.key").write_text(created.key)
+        (tmp_path / "ca.pem").write_bytes(cluster.ca_file.read_bytes())
+        project.write(TASKS)
+        yield project
+
+
+@pytest.mark.parametrize("options", ["", "--max-jobs 100"], ids=["alone", "supervised"])
+async def test_a_stuck_task_is_reported_and_its_process_is_replaced(project, options):
+    worker = await project.run(f"{WORKER} --kill-grace 0s {options}")
+    hung = await project.call("hang", timeout_ms=2_500)
+    await worker.expect("is stuck")
+    await worker.ready(2)
+    assert [one.outcome for one in (await project.ended(hung)).attempts] == ["timed_out"]
+    assert await project.result(await project.call("healthy")) == "well"
+    worker.process.terminate()
+    assert await worker.exit_code() == 0
+    assert "Traceback" not in worker.output
+
+
+async def test_a_supervisor_releases_the_job_that_outlasts_the_drain(project):
+    worker = await project.run(f"{WORKER} --max-jobs 100 --drain 1ms")
+    hung = await project.call("hang")
+    await worker.expect("hanging")
+    worker.process.terminate()
+    assert await worker.exit_code() == 0
+    view = await project.client.execution(hung, consistency="strong")
+    assert (view.attempts_used, view.attempts[0].outcome) == (0, "released")
