@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import ast
+import dataclasses
 import enum
 import importlib
 import inspect
 import re
 import runpy
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+
+import msgspec
 
 from compatibility.facts import Interface
 
@@ -112,10 +115,21 @@ def _class_facts(cls: type) -> list[str]:
     facts = []
     if issubclass(cls, BaseException):
         facts += [f"subclass of {base.__name__}" for base in cls.__mro__[1:-1]]
-    own = [base for base in _own_classes(cls) if {"__init__", "__struct_fields__"} & {*vars(base)}]
-    if own and not issubclass(cls, enum.Enum):
+    fields = _field_names(cls)
+    has_init = any("__init__" in vars(base) for base in _own_classes(cls))
+    if (fields or has_init) and not issubclass(cls, enum.Enum):
         facts += _argument_facts(inspect.signature(cls).parameters.values())
-    return facts
+    # A keyword-only field has a position too, in `astuple`.
+    return facts + [f"field {at}: {name}" for at, name in enumerate(fields)]
+
+
+def _field_names(cls: type) -> Sequence[str]:
+    """The fields of a struct, dataclass or named tuple, in their order."""
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    if issubclass(cls, msgspec.Struct):
+        return cls.__struct_fields__
+    return getattr(cls, "_fields", ()) if issubclass(cls, tuple) else ()
 
 
 def _own_classes(cls: type) -> list[type]:

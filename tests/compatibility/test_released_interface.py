@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
+from collections import namedtuple
+
 import msgspec
 import pytest
 
@@ -42,7 +45,11 @@ def test_released_python_names_and_arguments_still_exist(release):
     names = [name for name in released if "." not in name.partition(":")[2]]
     # An object is described under its first name, and each later name refers to that.
     names.sort(key=lambda name: "".join(released[name]).startswith(python_interface.ALIAS))
-    changes = facts.breaking_changes(released, python_interface.describe(names))
+    current = python_interface.describe(names)
+    for name in names:  # before 0.19.4, only the name of a struct was recorded
+        if not released[name] and any(x.startswith("field ") for x in current.get(name, ())):
+            released[name] = current[name]
+    changes = facts.breaking_changes(released, current)
     assert not changes, "\n".join(changes)
 
 
@@ -97,6 +104,37 @@ def test_signature_comparison_reports_only_incompatible_changes(monkeypatch, rep
     monkeypatch.setattr("timeball.client.example", replacement)
     changes = facts.breaking_changes(released, python_interface.describe([name]))
     assert changes == ([f"{name}: {change}"] if change else [])
+
+
+RECORDS = {
+    "struct": lambda fields: msgspec.defstruct("Example", [(name, int, 0) for name in fields]),
+    "keyword struct": lambda fields: msgspec.defstruct(
+        "Example", [(name, int, 0) for name in fields], kw_only=True
+    ),
+    "dataclass": lambda fields: dataclasses.make_dataclass(
+        "Example", [(name, int, 0) for name in fields]
+    ),
+    "named tuple": lambda fields: namedtuple("Example", fields, defaults=[0] * len(fields)),
+}
+
+
+@pytest.mark.parametrize("kind", RECORDS)
+def test_field_may_be_added_only_at_the_end(monkeypatch, kind):
+    name = "timeball.client:Example"
+
+    def describe(*fields):
+        monkeypatch.setattr("timeball.client.Example", RECORDS[kind](fields), raising=False)
+        return python_interface.describe([name])
+
+    released = describe("a", "b")
+    assert facts.breaking_changes(released, describe("a", "b", "new")) == []
+    moved = facts.breaking_changes(released, describe("a", "new", "b"))
+    assert f"{name}: no longer true: field 1: b" in moved
+
+
+def test_field_positions_of_the_latest_release_are_recorded():
+    released = recorded_releases.read(recorded_releases.releases()[-1], "python")
+    assert "position 23: internal_records" in released["timeball.client:ExecutionView"]
 
 
 def test_interface_comparison_reports_a_removed_name_or_module():
