@@ -42,10 +42,14 @@ class Claim(Request, frozen=True, kw_only=True):
     tasks: TaskNames | msgspec.UnsetType = msgspec.UNSET
 
 
-class Withdrawals(Request, frozen=True):
-    """The request ids of abandoned claims whose leases should be released."""
+class Withdrawals(Request, frozen=True, omit_defaults=True):
+    """The request ids of abandoned claims whose leases should be released.
+
+    Only followers send `forward_ids`: for each claim, the one request whose response was lost.
+    """
 
     request_ids: Annotated[list[RequestId], Meta(min_length=1, max_length=MAX_BATCH)]
+    forward_ids: Annotated[tuple[RequestId, ...], Meta(max_length=MAX_BATCH)] = ()
 
 
 class Delivery(Answer, frozen=True, omit_defaults=True):

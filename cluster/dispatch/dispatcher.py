@@ -177,10 +177,14 @@ class Dispatcher:
                 return now_ms
         return 0
 
-    def release_unused(self, leases: Sequence[Lease]) -> None:
+    def release_unused(self, leases: Sequence[Lease], forward_id: str = "") -> None:
         """Release leases whose response could not be delivered."""
         if self._scheduler is not None:
-            self._scheduler.claims.release_undelivered(leases)
+            self._scheduler.claims.release_undelivered(leases, forward_id)
+
+    def withdraw(self, request_id: str, forward_id: str) -> list[Lease]:
+        """See `ClaimMatcher.withdraw`. Raises NotServing."""
+        return self._serving().claims.withdraw(request_id, forward_id)
 
     def withhold(self, executions: Sequence[Execution]) -> list[Execution]:
         """Keep scheduled executions from claims until `restore`. Returns those that none has."""

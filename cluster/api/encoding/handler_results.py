@@ -81,6 +81,8 @@ REQUEST_ID: Final = "timeball-request-id"
 MAX_REQUEST_ID: Final = 64
 APPLIED_INDEX: Final = "Timeball-Applied-Index"
 HOPS = "Timeball-Hops"
+FORWARD_ID: Final = "timeball-forward-id"
+"""Names one forwarded claim request, so that its follower can withdraw it without its repeats."""
 MAX_KEY: Final = 255
 REQUEST_RULES: Final = RequestRules(
     max_body_bytes=MAX_BODY_BYTES,
@@ -90,7 +92,7 @@ REQUEST_RULES: Final = RequestRules(
     short_headers=frozenset(
         {"accept", "content-type", "prefer", "if-match", "if-none-match", "last-event-id"}
         | {"host", "x-forwarded-host", "origin", "access-control-request-headers"}
-        | {IDEMPOTENCY_KEY, REQUEST_ID}
+        | {IDEMPOTENCY_KEY, REQUEST_ID, FORWARD_ID}
     ),
     varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
 )

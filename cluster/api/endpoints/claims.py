@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 from typing import Final
 
 from timeball.client import messages
-from timeball.client.errors import KeyReused, NotFound, OutcomeUnknown
+from timeball.client.errors import InvalidRequest, KeyReused, NotFound, OutcomeUnknown
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import (
@@ -20,6 +21,7 @@ from timeball.cluster.api.calls.spec import (
     prefer,
 )
 from timeball.cluster.api.encoding.handler_results import (
+    FORWARD_ID,
     Deferred,
     HandlerResult,
     claim_preferences,
@@ -93,6 +95,7 @@ class _PendingClaim(Deferred):
         )
         counts, state = expiries(leases), self._services.state
         within_ms = start_within_ms(state, self._claim.queue, leases) if leases else None
+        forward_id = self._claim.forward_id
         return HandlerResult(
             message=_Claimed(
                 self._request_id,
@@ -106,7 +109,7 @@ class _PendingClaim(Deferred):
                 _other_apps(leases, self._claim) if self._claim.apps else (),
                 within_ms,
             ),
-            undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
+            undelivered=(lambda: dispatcher.release_unused(leases, forward_id)) if leases else None,
         )
 
     def _fails_if_stored(self, lease: Lease) -> bool:
@@ -186,6 +189,7 @@ def claim_executions(call: ApiCall) -> Deferred:
         batches=preferences.batches,
         apps=preferences.apps,
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
+        forward_id=request.headers.get(FORWARD_ID, ""),
     )
     try:
         return _PendingClaim(call, claim, request_id, preferences.loads_values)
@@ -200,7 +204,7 @@ def claim_executions(call: ApiCall) -> Deferred:
     replies={200: _WITHDRAWN},
 )
 async def withdraw_claim(call: ApiCall) -> HandlerResult:
-    return await _withdraw(call, [call.request.parameters["request_id"]])
+    return await _withdraw(call, [(call.request.parameters["request_id"], "")])
 
 
 @endpoints.post(
@@ -213,11 +217,17 @@ async def withdraw_claim(call: ApiCall) -> HandlerResult:
 async def withdraw_claims(call: ApiCall) -> HandlerResult:
     """Followers call this for forwarded claims whose clients have disconnected."""
     body: messages.Withdrawals = call.body()
-    return await _withdraw(call, body.request_ids)
+    if body.forward_ids and len(body.forward_ids) != len(body.request_ids):
+        raise InvalidRequest.at("forward_ids", "expected one for each request id")
+    return await _withdraw(call, zip_longest(body.request_ids, body.forward_ids, fillvalue=""))
 
 
-async def _withdraw(call: ApiCall, request_ids: Iterable[str]) -> HandlerResult:
+async def _withdraw(call: ApiCall, claims: Iterable[tuple[str, str]]) -> HandlerResult:
     """Release the leases of these claims, one batch at a time, so that other work can interleave.
+
+    Each is a request id and a forward id. A worker, which sends no forward id, gives up the whole
+    claim. A follower speaks only for the request that it forwarded: the worker may have repeated
+    the claim elsewhere. Its releases are awaited too, so that it retries them at the next leader.
 
     A grant that is not committed yet is not released here. Its response finds the connection
     closed, which releases it.
@@ -225,8 +235,12 @@ async def _withdraw(call: ApiCall, request_ids: Iterable[str]) -> HandlerResult:
     services = call.services
     results: list[messages.Report] = []
     held: list[Hold] = []
-    for request_id in dict.fromkeys(request_ids):
-        held += services.state.remembered_claim(call.scoped(request_id)) or ()
+    for request_id, forward_id in dict.fromkeys(claims):
+        if forward_id:
+            leases = services.dispatcher.withdraw(call.scoped(request_id), forward_id)
+            held += [lease.name() for lease in leases]
+        else:
+            held += services.state.remembered_claim(call.scoped(request_id)) or ()
         if len(held) >= messages.MAX_BATCH:
             results += await _release(call, held, results)
             held = []

@@ -4,6 +4,9 @@ If many clients disconnect at once, one request for each would cost the leader m
 claims did, just when requests are most likely to fail. So withdrawals are sent in batches, one
 batch at a time: the first at once, later ones with all that have accumulated meanwhile.
 
+A withdrawal names the forwarded request as well as its claim. It may arrive after the client has
+repeated the claim elsewhere and started the jobs, and the leader must then keep the leases.
+
 A withdrawal carries the `Authorization` header of its claim. So a node needs no credential of its
 own, and can release only what the claim's key could.
 """
@@ -14,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -39,16 +43,21 @@ _Claim = tuple[str, str]
 Send = Callable[[Request], Awaitable[Response]]
 
 
+class _Withdrawal(NamedTuple):
+    forward_id: str
+    until_s: float
+    """The retry deadline, in loop time."""
+
+
 class Withdrawals:
     """The request ids of the claims that this node must withdraw at the leader."""
 
     def __init__(self, send: Send) -> None:
         """`send` sends a request to the current leader, or raises a TimeballError."""
         self._send = send
-        self._pending: dict[_Claim, float] = {}
-        """The retry deadline of each claim, in loop time."""
-        self._in_flight: dict[_Claim, float] = {}
-        """The same for the batch that is being sent."""
+        self._pending: dict[_Claim, _Withdrawal] = {}
+        self._in_flight: dict[_Claim, _Withdrawal] = {}
+        """The batch that is being sent."""
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
 
@@ -56,8 +65,8 @@ class Withdrawals:
         """Return the number of withdrawals that are pending or in flight."""
         return len(self._pending) + len(self._in_flight)
 
-    def add(self, request_id: str, authorization: str = "") -> None:
-        """Schedule the withdrawal of a claim."""
+    def add(self, request_id: str, authorization: str = "", forward_id: str = "") -> None:
+        """Schedule the withdrawal of a forwarded claim."""
         if self._stopped:
             return
         if len(self) >= MAX_PENDING or len(self) * len(authorization) >= MAX_PENDING_BYTES:
@@ -66,7 +75,9 @@ class Withdrawals:
             )
             return
         loop = asyncio.get_running_loop()
-        self._pending[authorization, request_id] = loop.time() + RETRY_FOR_S
+        self._pending[authorization, request_id] = _Withdrawal(
+            forward_id, loop.time() + RETRY_FOR_S
+        )
         if self._task is None:
             self._task = loop.create_task(self._run())
 
@@ -108,13 +119,12 @@ class Withdrawals:
         self._in_flight = dict(islice(same_key, messages.MAX_BATCH))
         for claim in self._in_flight:
             del self._pending[claim]
-        body = msgspec.msgpack.encode(messages.Withdrawals([one for _, one in self._in_flight]))
-        headers = {"content-type": "application/msgpack"}
-        if authorization:
-            headers[AUTHORIZATION] = authorization
-        request = Request(method="POST", path=PATH, headers=headers, body=body)
+        request_ids = [one for _, one in self._in_flight]
+        forward_ids = tuple(one.forward_id for one in self._in_flight.values() if one.forward_id)
         try:
-            response = await self._send(request)
+            response = await self._post(authorization, request_ids, forward_ids)
+            if response.status == 400 and self._in_flight:  # an older leader knows no forward ids
+                response = await self._post(authorization, [one for _, one in self._in_flight], ())
         except TimeballError as error:
             failure = str(error)
         else:
@@ -125,7 +135,7 @@ class Withdrawals:
             failure = f"status {response.status}"
         now_s = asyncio.get_running_loop().time()
         asked, self._in_flight = self._in_flight, {}
-        kept = {claim: until_s for claim, until_s in asked.items() if until_s > now_s}
+        kept = {claim: one for claim, one in asked.items() if one.until_s > now_s}
         if left := len(asked) - len(kept):
             _log.warning(
                 "could not withdraw %d abandoned claims; their leases will expire instead: %s",
@@ -134,3 +144,12 @@ class Withdrawals:
             )
         self._pending = {**kept, **self._pending}
         return False
+
+    async def _post(
+        self, authorization: str, request_ids: list[str], forward_ids: tuple[str, ...]
+    ) -> Response:
+        body = msgspec.msgpack.encode(messages.Withdrawals(request_ids, forward_ids))
+        headers = {"content-type": "application/msgpack"}
+        if authorization:
+            headers[AUTHORIZATION] = authorization
+        return await self._send(Request(method="POST", path=PATH, headers=headers, body=body))

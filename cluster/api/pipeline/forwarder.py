@@ -37,6 +37,7 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.handler_results import (
     APPLIED,
     AUTHORIZATION,
+    FORWARD_ID,
     HOPS,
     IDEMPOTENT,
     REQUEST_ID,
@@ -74,7 +75,7 @@ _HANDOVER_PATHS = ("/v1/cluster/transfer", "/v1/cluster/members/")
 """These requests may change the leader, and then the former leader still responds."""
 _REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
-    *("if-match", "if-none-match", "prefer", AUTHORIZATION),
+    *("if-match", "if-none-match", "prefer", AUTHORIZATION, FORWARD_ID),
 )
 _RESPONSE_HEADERS = (
     *("Location", "Retry-After", "Allow", "ETag", "Timeball-Applied-Index"),
@@ -277,7 +278,8 @@ class Forwarder:
             )
         self._claimed_at = url
         # By its request id, the claim's leases can be found again.
-        claim = request.with_headers({REQUEST_ID: uuid.uuid4().hex, **request.headers})
+        unique = uuid.uuid4().hex
+        claim = request.with_headers({REQUEST_ID: unique, **request.headers, FORWARD_ID: unique})
         if self._withdrawals and (request_id := self._request_id(claim)):
             self._withdrawals.forget(request_id, claim.headers.get(AUTHORIZATION, ""))
         sending = asyncio.create_task(self._send(url, claim, write=True))
@@ -302,7 +304,8 @@ class Forwarder:
 
     def _withdraw(self, claim: Request) -> None:
         if request_id := self._request_id(claim):
-            self._withdrawals.add(request_id, claim.headers.get(AUTHORIZATION, ""))
+            headers = claim.headers
+            self._withdrawals.add(request_id, headers.get(AUTHORIZATION, ""), headers[FORWARD_ID])
 
     def _request_id(self, claim: Request) -> str:
         """Return the claim's request id, or "" if it is malformed, which the leader rejects."""

@@ -83,8 +83,10 @@ class _Caller(Listener):
 
     __slots__ = ("_claims", "_waiter")
 
-    def __init__(self, claims: ClaimMatcher, waiter: Waiter, deadline_ms: int) -> None:
-        super().__init__(deadline_ms)
+    def __init__(
+        self, claims: ClaimMatcher, waiter: Waiter, deadline_ms: int, forward_id: str
+    ) -> None:
+        super().__init__(deadline_ms, forward_id)
         self._claims = claims
         self._waiter = waiter
 
@@ -93,7 +95,7 @@ class _Caller(Listener):
         if not self._done:
             self._claims.leave(self._waiter, self)
         elif self._result is not None:
-            self._claims.release_undelivered(self._result)
+            self._claims.release_undelivered(self._result, self.forward_id)
 
 
 class ClaimMatcher:
@@ -155,19 +157,15 @@ class ClaimMatcher:
         deadline_ms = self._timers.monotonic_ms() + (
             request.wait_ms or self._settings.no_wait_timeout_ms
         )
-        if waiter is not None:
-            return self._listen(waiter, deadline_ms)
-        waiter = self._remember(request)
-        listener = self._listen(waiter, deadline_ms)
-        if recovered is None:
-            self._wait(waiter)
-        else:
-            self._deliver(waiter, recovered)
-        return listener
-
-    def _listen(self, waiter: Waiter, deadline_ms: int) -> Listener:
-        listener = _Caller(self, waiter, deadline_ms)
+        is_new = waiter is None
+        if waiter is None:
+            waiter = self._remember(request)
+        listener = _Caller(self, waiter, deadline_ms, request.forward_id)
         self.waiters.listen(waiter, listener)
+        if recovered is not None:
+            self._deliver(waiter, recovered)
+        elif is_new:
+            self._wait(waiter)
         return listener
 
     def leave(self, waiter: Waiter, listener: Listener) -> None:
@@ -175,11 +173,21 @@ class ClaimMatcher:
         if self.waiters.unlisten(waiter, listener):
             self._finish(waiter)
 
-    def release_undelivered(self, leases: Sequence[Lease]) -> None:
-        """Release leases whose response reached no client."""
+    def release_undelivered(self, leases: Sequence[Lease], forward_id: str = "") -> None:
+        """Release leases whose response reached no client; see `LeaseTracker`."""
         if not self._closed:
             for lease in leases:
-                self._leases.release_undelivered(lease.execution, lease.token)
+                self._leases.release_undelivered(lease.execution, lease.token, forward_id)
+
+    def withdraw(self, request_id: str, forward_id: str) -> list[Lease]:
+        """Give up one forwarded request of a claim. Return the leases that this releases."""
+        if (waiter := self._by_request.get(request_id)) is not None:
+            for listener in [one for one in waiter.listeners if one.forward_id == forward_id]:
+                self._time_out(waiter, listener)
+            return []
+        leases = self._recover_grant(request_id) or []
+        self.release_undelivered(leases, forward_id)
+        return [lease for lease in leases if lease.ending]
 
     def on_work_ready(self, queue: str) -> None:
         """Wake group commit if a waiting claim can take a queue's new ready work."""
@@ -407,7 +415,7 @@ class ClaimMatcher:
         # A lease that was already sent once was due then, whatever the clock says now.
         due_ms = 0
         for one in leases:
-            if one.answers <= 0:
+            if not one.responses:
                 due_ms = max(due_ms, one.execution.due_ms)
         now_ms = self._scheduler.now_ms()
         if due_ms <= now_ms:
@@ -520,8 +528,11 @@ class ClaimMatcher:
 
     def _respond(self, waiter: Waiter, leases: list[Lease]) -> None:
         listeners = self._finish(waiter)
-        for lease in leases:
-            lease.answers += len(listeners)
+        for listener in listeners:
+            response = (listener.forward_id,)
+            for lease in leases:
+                lease.responses += response
+                lease.may_be_undelivered = False
         if not listeners:
             self.release_undelivered(leases)
         for listener in listeners:

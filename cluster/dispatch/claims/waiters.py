@@ -35,6 +35,7 @@ class ClaimRequest:
         code: str = "",
         batches: bool = False,
         apps: frozenset[str] = NOTHING,
+        forward_id: str = "",
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -57,6 +58,8 @@ class ClaimRequest:
         self.batches: Final = batches
         """Whether a whole batch counts as one execution."""
         self.apps: Final = apps
+        self.forward_id: Final = forward_id
+        """A follower's name for this one request, which no repeat shares. Empty if it is direct."""
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
 
@@ -67,6 +70,7 @@ class ClaimRequest:
             max_executions=self.max_executions, wait_ms=self.wait_ms, lease_ms=self.lease_ms,
             offered=offered, prefetch=self.prefetch, tasks=tasks, share=self.share,
             ahead=self.ahead, code=self.code, batches=self.batches, apps=self.apps,
+            forward_id=self.forward_id,
         )  # fmt: skip
 
     def has_task(self, task: str) -> bool:
@@ -82,10 +86,11 @@ class ClaimRequest:
 class Listener(InlineFuture[list[Lease]]):
     """One caller waiting for a claim's response."""
 
-    __slots__ = ("deadline_ms", "timer")
+    __slots__ = ("deadline_ms", "forward_id", "timer")
 
-    def __init__(self, deadline_ms: int) -> None:
+    def __init__(self, deadline_ms: int, forward_id: str = "") -> None:
         super().__init__()
+        self.forward_id = forward_id
         self.deadline_ms = deadline_ms
         """When the wait ends, on the monotonic clock. A claim that is bound by then still gets its
         result.

@@ -5,6 +5,11 @@ without a leader expires nothing. A step of the wall clock has no effect.
 
 Leases with the same deadline share one timer. A heartbeat only updates a number. When the timer
 fires, a lease that was extended moves to the group of its new deadline.
+
+A repeated claim puts one lease into several responses, and a worker needs only one of them. So a
+lease is released as undelivered only when every response is known to be lost. If the latest is lost
+but an earlier one may have arrived, the lease continues. Unless a worker starts it, it is then
+released at its deadline, and uses no attempt either.
 """
 
 # Compiled with mypyc.
@@ -41,7 +46,6 @@ class Lease:
     """
 
     __slots__ = (
-        "answers",
         "attempt",
         "awaits_start",
         "check_ms",
@@ -50,7 +54,9 @@ class Lease:
         "execution",
         "lease_ms",
         "limit_ms",
+        "may_be_undelivered",
         "place",
+        "responses",
         "start_proposed",
         "token",
         "unstarted",
@@ -77,14 +83,27 @@ class Lease:
         """When the lease is checked next: its deadline at the time the check was scheduled."""
         self.place = 0
         """Its index in that check's group."""
-        self.answers = 0
-        """Number of claim responses that carry this lease and may still arrive."""
+        self.responses: tuple[str, ...] = ()
+        """The forward id of each response of this term that carries the lease and is not known to
+        be lost, oldest first. That of a direct claim is empty."""
+        self.may_be_undelivered = False
+        """Whether the latest response was lost."""
         self.awaits_start = False
         """Whether the lease is reserved and its timeout has not started."""
         self.ending = False
         self.start_proposed = False
         self.unstarted = False
         """It is released because no worker has received it."""
+
+    @property
+    def answers(self) -> int:
+        """The number of `responses`."""
+        return len(self.responses)
+
+    @property
+    def is_started(self) -> bool:
+        """Whether its worker has reported a start, and so has received it."""
+        return self.start_proposed or self.execution.state is _RUNNING
 
     def extend(self, now_ms: int) -> None:
         """Extend the deadline to one lease duration from now, capped by the attempt's timeout."""
@@ -114,6 +133,8 @@ class LeaseTracker:
         self._state = context.state
         self._timers = context.timers
         self._instruments = context.instruments
+        self._last_inherited_token = max(context.state.leased, default=0)
+        """Leases up to this token were granted by earlier leaders, whose responses are unknown."""
         self._live: dict[Execution, Lease] = {}
         self._groups: dict[int, _DeadlineGroup] = {}
         """Leases by the time at which to check them."""
@@ -246,16 +267,28 @@ class LeaseTracker:
             )
         return Heartbeat("extended", remaining_ms, instruction)
 
-    def release_undelivered(self, execution: Execution, token: int) -> None:
-        """Release a lease whose response was lost, unless another response may still carry it."""
+    def release_undelivered(self, execution: Execution, token: int, forward_id: str = "") -> None:
+        """Release a lease whose response was lost, unless another response may have delivered it.
+
+        A forwarded response may be reported more than once, and even if it was never sent.
+        """
         if execution.state not in HELD or execution.token != token:
             return
         lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
-        lease.answers -= 1
-        if lease.answers <= 0 and not lease.ending:
-            self._instruments.count_leases("unused", 1)
-            lease.unstarted = execution.state is not _RUNNING
-            self.release(execution)
+        others = list(lease.responses)
+        if not others or others[-1] == forward_id:
+            lease.may_be_undelivered = True
+        if forward_id in others:
+            others.remove(forward_id)
+        lease.responses = tuple(others)
+        may_have_arrived = lease.answers > 0 or token <= self._last_inherited_token
+        if not (may_have_arrived or lease.is_started or lease.ending):
+            lease.unstarted = True
+            self._release_unused(lease)
+
+    def _release_unused(self, lease: Lease) -> None:
+        self._instruments.count_leases("unused", 1)
+        self.release(lease.execution)
 
     def release(self, execution: Execution) -> None:
         """End the lease of a leased execution without using its attempt."""
@@ -287,6 +320,8 @@ class LeaseTracker:
                 lease.check_ms = None
                 if lease.deadline_ms > now_ms:
                     self._schedule_check(lease)
+                elif lease.may_be_undelivered and not (lease.is_started or lease.ending):
+                    self._release_unused(lease)
                 elif not lease.ending:
                     lease.ending = True
                     expired += 1
