@@ -74,10 +74,11 @@ class BackupCalls(BaseClient):
         """Start a download. The choice is always sent, because releases differ in their default."""
 
         async def connect(target: str) -> ResponseStream:
+            policy = self._policy._replace(breaker=None)  # a backup serves no web request
             limit_ms = min(SILENCE_MS, self.timeout_ms // 2)
             request = stream_request("POST", target, BACKUP_MEDIA_TYPE, limit_ms)
             try:
-                return await open_stream(self._transport, self._policy, request, self.timeout_ms)
+                return await open_stream(self._transport, policy, request, self.timeout_ms)
             except errors.TimeballError as error:
                 if error.http_status != 404:
                     raise

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 from timeball.client import messages
 from timeball.client.api import call_deadline
+from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.compatibility.older_servers import (
     comparing_headers,
@@ -28,6 +29,7 @@ from timeball.client.definitions.times import Duration, Time, duration_ms, query
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest, Unavailable
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage, clip
 from timeball.client.runtime.mistakes import caller_level
+from timeball.client.runtime.running import calling_execution
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import LongPolls
 from timeball.client.transport.flow import HttpCall, Policy, Repeat, Steps, flow, target
@@ -150,17 +152,22 @@ class BaseClient:
         self._forwarded = methods
         vars(self).update(methods)
 
-    def _share_seen_index(self, other: BaseClient) -> None:
-        """Never read an older state than `other` has seen, and the reverse."""
+    def _share_state(self, other: BaseClient) -> None:
+        """Never read an older state than `other` has seen, or wait for an outage that it knows."""
+        theirs = other._own.policy
         self._own = self._own._replace(
-            policy=self._own.policy._replace(seen=other._own.policy.seen)
+            policy=self._own.policy._replace(seen=theirs.seen, breaker=theirs.breaker)
         )
 
     @property
     def _route(self) -> guards.Route:
+        own = self._own
+        if own.policy.breaker is not None and (WORKER_LOOP.get() or calling_execution()):
+            # A worker must outlast an outage, and a task would use up its attempts.
+            own = own._replace(policy=own.policy._replace(breaker=None))
         if guards.ACTIVE and self._uses_network:
-            return guards.guarded_route(self._own, self._named_by_test)
-        return self._own
+            return guards.guarded_route(own, self._named_by_test)
+        return own
 
     @property
     def _transport(self) -> Transport:

@@ -17,7 +17,13 @@ from timeball.client.api.backup import BackupCalls
 from timeball.client.api.base import Environment, Transport, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher, send_batch
 from timeball.client.api.cluster import ClusterCalls
-from timeball.client.api.connection import FilePath, Urls, resolve
+from timeball.client.api.connection import (
+    ConnectionSettings,
+    FilePath,
+    Urls,
+    resolve,
+    resolve_failover_wait,
+)
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
@@ -35,6 +41,7 @@ from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.errors import TimeballError
 from timeball.client.messages import After, At, NewJob
 from timeball.client.runtime.running import WATCH
+from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (
@@ -97,6 +104,9 @@ class Client(
         timeout_ms: Time limit of a call, including all retries. A long poll's `wait_ms` is added.
             A call that works through pages or batches has this long for each.
         attempt_timeout_ms: Time limit of one attempt.
+        failover_wait_ms: For a web application: a request fails after this long, and later calls
+            then fail at once until a node is ready. It does not apply to workers and their tasks.
+            Default: `TIMEBALL_FAILOVER_WAIT_MS`, or else 0, which turns it off.
         connections: Maximum number of requests in flight. Heartbeats and reports have a separate
             limit of the same size. Long polls count against neither.
         read_your_writes: Make every read include all that this client has written or read before
@@ -123,6 +133,7 @@ class Client(
         ca_file: FilePath | None = None,
         timeout_ms: Duration = 30_000,
         attempt_timeout_ms: Duration = 5_000,
+        failover_wait_ms: Duration | None = None,
         connections: int = 100,
         read_your_writes: bool = True,
         gather_creates_ms: Duration | None = None,
@@ -136,9 +147,13 @@ class Client(
         settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
         authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
         nodes, backoff, rng = Nodes(settings.urls), backoff or Backoff(), rng or SystemRandom()
+        reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
+        wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
+        breaker = Breaker(wait_ms) if wait_ms else None
+        may_be_dev = settings.is_default or (settings.may_be_dev and not wait_ms)
         route = Route(
             transport or AsyncTransport(connections, settings.trust),
-            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization),
+            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization, breaker, may_be_dev),
             surroundings or Environment(),
         )
         super().__init__(settings, route, timeout_ms, attempt_timeout_ms, read_your_writes)

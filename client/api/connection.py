@@ -16,6 +16,7 @@ from pathlib import Path
 
 from yarl import URL
 
+from timeball.client.definitions.times import Duration, duration_ms
 from timeball.client.messages.validation import decode_text
 from timeball.client.runtime.dev_ports import project_urls
 from timeball.client.runtime.mistakes import caller_level
@@ -31,6 +32,8 @@ URLS_VARIABLE = "TIMEBALL_URLS"
 API_KEY_VARIABLE = "TIMEBALL_API_KEY"
 API_KEY_FILE_VARIABLE = "TIMEBALL_API_KEY_FILE"
 CA_FILE_VARIABLE = "TIMEBALL_CA_FILE"
+FAILOVER_WAIT_VARIABLE = "TIMEBALL_FAILOVER_WAIT_MS"
+MIN_FAILOVER_WAIT_MS = 500
 
 _KEY = re.compile(r"[A-Za-z0-9._~+/-]{1,1024}=*")
 """What a Bearer credential may contain (RFC 6750). This also rules out header injection."""
@@ -58,6 +61,12 @@ class ConnectionSettings:
     """Nothing has named a cluster, so `urls` are those of `timeball dev`."""
     is_given: bool = field(default=False, compare=False, repr=False)
     """The URLs were an argument, and do not come from the environment."""
+
+    @property
+    def may_be_dev(self) -> bool:
+        """Whether the nodes are local and open, like those of `timeball dev`."""
+        is_plain = all(url.lower().startswith("http:") for url in self.urls)
+        return self.api_key is None and is_plain and is_local(self.urls)
 
     def as_environment(self) -> dict[str, str]:
         """Return the variables that give another process the same access, including the key."""
@@ -111,6 +120,25 @@ def resolve(
     return ConnectionSettings(
         tuple(bases), key, trust, urls is None and not listed, urls is not None
     )
+
+
+def resolve_failover_wait(
+    given: Duration | None, *, use_environment: bool = True, name: str = "failover_wait_ms"
+) -> int:
+    """Return the failover wait that is given or in the environment, or 0. Raises ValueError."""
+    if given is None:
+        name = FAILOVER_WAIT_VARIABLE
+        text = os.environ.get(name, "").strip() if use_environment else ""
+        if not re.fullmatch("[0-9]*", text):
+            raise ValueError(f"{name}: expected milliseconds, such as 3000; got {text!r}")
+        given = int(text or 0)
+    wait_ms = duration_ms(given, name)
+    if wait_ms and wait_ms < MIN_FAILOVER_WAIT_MS:
+        raise ValueError(
+            f"{name}: {wait_ms} ms is too short for a failover; use at least "
+            f"{MIN_FAILOVER_WAIT_MS} ms, such as 3000, or 0 for no limit"
+        )
+    return wait_ms
 
 
 def completed(given: ConnectionSettings, chosen: ConnectionSettings) -> ConnectionSettings:

@@ -24,7 +24,13 @@ from typing import Any
 from timeball.client.api import connection
 from timeball.client.api.blocking_waits import WORKER_LOOP
 from timeball.client.api.client import Client
-from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
+from timeball.client.api.connection import (
+    ConnectionSettings,
+    FilePath,
+    Urls,
+    resolve,
+    resolve_failover_wait,
+)
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, shared_pair
 from timeball.client.api.sync_client import SyncClient
@@ -38,6 +44,7 @@ _VARIABLES = (
     connection.API_KEY_VARIABLE,
     connection.API_KEY_FILE_VARIABLE,
     connection.CA_FILE_VARIABLE,
+    connection.FAILOVER_WAIT_VARIABLE,
 )
 _DJANGO_TIMEOUT_MS = 10_000
 
@@ -49,7 +56,7 @@ class Configuration:
         self.where = where
         """The arguments of `resolve`."""
         self.options = options
-        self._cached: tuple[list[str | None], Pair] | None = None
+        self._cached: tuple[list[object], Pair] | None = None
 
     def connection(self) -> ConnectionSettings:
         """Return the cluster's address and credentials. Raises ValueError."""
@@ -57,9 +64,11 @@ class Configuration:
 
     def pair(self) -> Pair:
         """Return the clients, which are new if the environment has changed."""
-        variables, cached = [os.environ.get(name) for name in _VARIABLES], self._cached
-        if cached is None or cached[0] != variables:
-            cached = self._cached = variables, shared_pair(self.connection(), **self.options)
+        inputs: list[object] = [_failover_wait_ms, *map(os.environ.get, _VARIABLES)]
+        if (cached := self._cached) is None or cached[0] != inputs:
+            wait_ms = configured_failover_wait(self.options.get("failover_wait_ms"))
+            options = self.options | {"failover_wait_ms": wait_ms}
+            cached = self._cached = inputs, shared_pair(self.connection(), **options)
         return cached[1]
 
 
@@ -67,6 +76,8 @@ _in_task: ContextVar[Pair | None] = ContextVar("timeball_client", default=None)
 _overrides: list[Pair] = []
 _workers: list[LoopPair] = []
 _configured: Configuration | None = None
+_failover_wait_ms: int | None = None
+"""From `configure`. It names no cluster, so it applies to whichever client is chosen."""
 _of_django: Configuration | None = None
 _of_environment = Configuration(None)
 
@@ -79,6 +90,8 @@ def configure(
     ca_file: FilePath | None = None,
     timeout: timedelta | None = None,
     timeout_ms: Duration | None = None,
+    failover_wait: timedelta | None = None,
+    failover_wait_ms: Duration | None = None,
     middleware: Sequence[CreateMiddleware] = (),
 ) -> None:
     """Set the cluster that `enqueue` uses in this process, and in those that it forks.
@@ -90,11 +103,16 @@ def configure(
     Args:
         urls, api_key, api_key_file, ca_file, timeout_ms, middleware: As for `SyncClient`.
         timeout: The time limit of a call, including all retries. Default: 30 s.
+        failover_wait: For a web application: a call fails after this long, and later calls then
+            fail at once until a node is ready. It does not apply to workers and their tasks.
+        failover_wait_ms: The same in milliseconds. Default: `TIMEBALL_FAILOVER_WAIT_MS`, or none.
 
     Raises:
-        ValueError: A URL is invalid. The other settings are checked on first use.
+        ValueError: A URL or the failover wait is invalid. The rest is checked on first use.
     """
-    global _configured
+    global _configured, _failover_wait_ms
+    wait = either("failover_wait", failover_wait, failover_wait_ms)
+    wait_ms = None if wait is None else resolve_failover_wait(wait)
     if urls is not None and not isinstance(urls, ConnectionSettings):
         urls = connection.parse_urls(urls)
     where = (urls, api_key, api_key_file, ca_file)
@@ -103,6 +121,7 @@ def configure(
         options["timeout_ms"] = timeout_ms
     is_given = options or any(each is not None for each in where)
     _configured = Configuration(*where, **options) if is_given else None
+    _failover_wait_ms = wait_ms
 
 
 def current_client() -> Client:
@@ -194,6 +213,12 @@ def configured_middleware() -> Sequence[CreateMiddleware]:
     return () if _configured is None else _configured.options.get("middleware", ())
 
 
+def configured_failover_wait(of_django: Duration | None = None) -> int:
+    """Return the failover wait of a backend's option, or else of `configure` or the environment."""
+    given = _failover_wait_ms if of_django is None else of_django
+    return resolve_failover_wait(given, name="FAILOVER_WAIT_MS")
+
+
 def worker_connection(*where: Any) -> ConnectionSettings:
     """Return a worker's cluster from the arguments of `resolve`, or else from `configure`."""
     if _configured is not None and all(each is None for each in where):
@@ -228,7 +253,10 @@ def _django_configuration() -> Configuration | None:
     global _of_django
     for given in backend_options():
         where = tuple(map(given.get, ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")))
-        options = {"timeout_ms": given.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS}
+        options = {
+            "timeout_ms": given.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS,
+            "failover_wait_ms": given.get("FAILOVER_WAIT_MS"),
+        }
         known = _of_django
         if known is None or (known.where, known.options) != (where, options):
             known = _of_django = Configuration(*where, **options)

@@ -236,6 +236,8 @@ class ExecutionCalls(StoreCalls):
         polls = self._long_polls.get()
         early_returns, response_ms = 0, min(self.timeout_ms, _MIN_RESPONSE_MS)
         max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test
+        if self._policy.breaker is not None:
+            max_wait_s = 1  # only the end of a poll shows that its node hangs
         while True:
             began_ms = self._policy.now_ms()
             call = read_call(path, response_type, {**query, "seen_index": self.seen_index})

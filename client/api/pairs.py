@@ -129,7 +129,7 @@ def shared_pair(settings: ConnectionSettings, **options: Any) -> Pair:
         """Each event loop closes its own connections when it ends."""
 
     pair = Pair(SyncClient(settings, **options), Client(settings, **options))
-    pair.client._share_seen_index(pair.sync_client.stepped)
+    pair.client._share_state(pair.sync_client.stepped)
     for client in (pair.client, pair.sync_client.stepped):
         client._forward({"close": keep_open})
     return pair

@@ -27,7 +27,13 @@ from timeball.client.api import facts
 from timeball.client.api.base import Transport
 from timeball.client.api.blocking_waits import check_wait
 from timeball.client.api.client import Client
-from timeball.client.api.connection import FilePath, Urls, resolve
+from timeball.client.api.connection import (
+    ConnectionSettings,
+    FilePath,
+    Urls,
+    resolve,
+    resolve_failover_wait,
+)
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
@@ -97,6 +103,7 @@ class SyncClient:
         ca_file: FilePath | None = None,
         timeout_ms: Duration = 30_000,
         attempt_timeout_ms: Duration = 5_000,
+        failover_wait_ms: Duration | None = None,
         connections: int = 100,
         read_your_writes: bool = True,
         middleware: Sequence[CreateMiddleware] = (),
@@ -107,10 +114,13 @@ class SyncClient:
         transport: Transport | None = None,
     ) -> None:
         settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
+        reads_environment = transport is None and not isinstance(urls, ConnectionSettings)
+        wait_ms = resolve_failover_wait(failover_wait_ms, use_environment=reads_environment)
         self.stepped = Client(
             settings,
             timeout_ms=timeout_ms,
             attempt_timeout_ms=attempt_timeout_ms,
+            failover_wait_ms=wait_ms,
             connections=connections,
             read_your_writes=read_your_writes,
             middleware=middleware,

@@ -20,6 +20,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
+from timeball.client.api.current import configured_failover_wait
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.definitions.times import duration_ms, normalized
 from timeball.client.django import jobs
@@ -40,7 +41,14 @@ from timeball.client.runtime.mistakes import warn_of_mistake
 from timeball.client.tasks import Envelope, Task
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
-_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "WAIT_FOR_WORKER_MS", "ENQUEUE_ON_COMMIT")
+_OPTIONS = (
+    *_CONNECTION_OPTIONS,
+    "RETRY",
+    "TIMEOUT_MS",
+    "WAIT_FOR_WORKER_MS",
+    "ENQUEUE_ON_COMMIT",
+    "FAILOVER_WAIT_MS",
+)
 
 _RESULT_TAG = "django:"
 """With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
@@ -63,7 +71,8 @@ class TimeballBackend(backends.BaseTaskBackend):
         """The client, which all threads share. Raises `ImproperlyConfigured`."""
         urls, *others = (self.options.get(name) for name in _CONNECTION_OPTIONS)
         with self._checking_options():
-            return _client(tuple(urls) if isinstance(urls, list) else urls, *others)
+            wait_ms = configured_failover_wait(self.options.get("FAILOVER_WAIT_MS"))
+            return _client(wait_ms, tuple(urls) if isinstance(urls, list) else urls, *others)
 
     def connection(
         self,
@@ -246,7 +255,9 @@ class TimeballBackend(backends.BaseTaskBackend):
 
 
 @functools.cache
-def _client(urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: Any) -> SyncClient:
+def _client(
+    wait_ms: int, urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: Any
+) -> SyncClient:
     """Django makes a backend per thread and per request task; their connections are shared."""
     return SyncClient(
         urls,
@@ -254,6 +265,7 @@ def _client(urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: 
         api_key_file=api_key_file,
         ca_file=ca_file,
         timeout_ms=10_000 if limit_ms is None else limit_ms,
+        failover_wait_ms=wait_ms,
     )
 
 

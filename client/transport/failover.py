@@ -1,7 +1,7 @@
 """Decides which node a request tries next, and after what pause.
 
 This module is pure: the time and the random generator are arguments, so every rule is tested in
-virtual time. A call makes a bounded number of attempts within its deadline:
+virtual time. A call makes attempts until its deadline:
 
     failure            next attempt                              may have been applied?
     UNREACHABLE        the next node, immediately                no
@@ -30,7 +30,11 @@ from random import Random
 from typing import NamedTuple
 
 MAX_ATTEMPTS = 100
-"""Maximum number of attempts of one call, whatever its deadline allows."""
+MIN_LATE_PAUSE_MS = 50
+"""After `MAX_ATTEMPTS` no pause is shorter, whatever the `Backoff` allows."""
+MAX_REPEAT_MS = 540_000
+"""How long a write that may have been applied is repeated. By default, the cluster remembers a
+request id for ten minutes, so a later repeat could be applied again."""
 MIN_ATTEMPT_MS = 10
 """With less time than this before the deadline no further attempt is made."""
 AVOID_LEADER_MS = 30_000
@@ -210,6 +214,7 @@ class Attempts:
         self._rng = rng
         self._deadline_ms = deadline_ms
         self._pauses = 0
+        self._paused_until_ms = 0
         self._untrusted: tuple[str, ...] = ()
         self._tried = {self.url}
         self._retry_afters_ms: list[int] = []
@@ -219,6 +224,7 @@ class Attempts:
     ) -> NextAttempt | None:
         """Choose the next attempt after a failure at `now_ms`. None means giving up."""
         rule = RULES[failure]
+        now_ms = max(now_ms, self._paused_until_ms)  # a call also ends if a test freezes the clock
         self.maybe_applied |= rule.maybe_applied
         self._retry_afters_ms.append(max(0, retry_after_ms))
         self._nodes.expire(now_ms)
@@ -241,11 +247,16 @@ class Attempts:
             self._tried.clear()
             self._retry_afters_ms.clear()
             self.url = self._nodes.preferred
-        if self.count >= MAX_ATTEMPTS or now_ms + pause_ms > self._deadline_ms - MIN_ATTEMPT_MS:
+        self._paused_until_ms = now_ms + pause_ms
+        if self._paused_until_ms > self._deadline_ms - MIN_ATTEMPT_MS:
             return None
         self._tried.add(self.url)
         self.count += 1
         return NextAttempt(self.url, pause_ms)
+
+    def end_by(self, deadline_ms: int) -> None:
+        """Make no attempt after this time, even if the call's deadline is later."""
+        self._deadline_ms = min(self._deadline_ms, deadline_ms)
 
     def succeeded(self) -> None:
         """Remember the node that responded."""
@@ -265,4 +276,5 @@ class Attempts:
         left_ms = max(0, self._deadline_ms - now_ms - wanted_ms)
         bound_ms = min(self._backoff.bound_ms(self._pauses), left_ms // 2)
         self._pauses += 1
-        return wanted_ms + round(self._rng.uniform(0, bound_ms))
+        pause_ms = wanted_ms + round(self._rng.uniform(0, bound_ms))
+        return pause_ms if self.count < MAX_ATTEMPTS else max(pause_ms, MIN_LATE_PAUSE_MS)

@@ -21,8 +21,16 @@ from timeball.client import errors
 from timeball.client.definitions.times import all_normalized, encode_time, normalized
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem, clip
 from timeball.client.messages.validation import explain_encoding
+from timeball.client.transport.breaker import Breaker
 from timeball.client.transport.call_state import SeenIndex
-from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
+from timeball.client.transport.failover import (
+    MAX_REPEAT_MS,
+    MIN_ATTEMPT_MS,
+    Attempts,
+    Backoff,
+    FailureKind,
+    Nodes,
+)
 from timeball.client.transport.outage import Outage
 
 T = TypeVar("T")
@@ -163,6 +171,14 @@ class Policy(NamedTuple):
     seen: SeenIndex
     authorization: Secret | None = None
     """The value of the `Authorization` header."""
+    breaker: Breaker | None = None
+    """Set if the client has a failover wait."""
+    may_be_dev: bool = True
+    """Whether the URLs may be those of `timeball dev`, which an error then suggests."""
+
+    def outage(self, began_ms: int, deadline_ms: int) -> Outage:
+        """Return a record for the failed attempts of one call."""
+        return Outage(self.nodes, began_ms, deadline_ms, self.seen.value > 0, self.may_be_dev)
 
 
 Steps = Generator[Send | Pause, Reply | NoReply | None, T]
@@ -173,15 +189,46 @@ def pausing(pause_ms: int) -> Steps[None]:
     yield Pause(pause_ms)
 
 
+def probing(policy: Policy, breaker: Breaker, timeout_ms: int) -> Steps[None]:
+    """Return a flow that closes an open breaker if a node is ready, or else raises its error."""
+    nodes, began_ms = policy.nodes, policy.now_ms()
+    limit_ms = min(breaker.begin_probe(began_ms), timeout_ms)
+    if not limit_ms:
+        raise breaker.error()
+    headers: dict[str, str] = {}
+    if policy.authorization is not None:
+        headers["Authorization"] = policy.authorization
+    url, only_url = nodes.preferred, len(nodes.urls) == 1
+    for _ in nodes.urls:
+        if (left_ms := began_ms + limit_ms - policy.now_ms()) < MIN_ATTEMPT_MS:
+            break
+        reply = yield Send(url, "GET", "/readyz", headers, None, left_ms, only_url=only_url)
+        # A proxy may refuse the path. Only the call itself can then find out.
+        if isinstance(reply, Reply) and reply.status < 500:
+            nodes.answered(url)
+            breaker.close()
+            return
+        nodes.failed(url, "")
+        url = nodes.after(url)
+    breaker.probe_failed(policy.now_ms() - began_ms, policy.now_ms())
+    raise breaker.error()
+
+
 def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int) -> Steps[T]:
     """Retry one call until it gets a final response or its deadline passes.
 
     `timeout_ms` limits the whole call and `attempt_timeout_ms` one attempt, both in addition to the
     call's `wait_ms`. A node that hangs uses at most half of the total. An error response is raised
     as its exception. When the time runs out, this raises `Unavailable` or `Overloaded` if nothing
-    was applied, and `OutcomeUnknown` if something may have been.
+    was applied, and `OutcomeUnknown` if something may have been. A failover wait shortens both
+    limits.
     """
     now_ms = policy.now_ms()
+    if (breaker := None if call.lane is Lane.LEASES else policy.breaker) is not None:
+        if breaker.cause:
+            yield from probing(policy, breaker, timeout_ms)
+        timeout_ms = min(timeout_ms, breaker.wait_ms)
+        attempt_timeout_ms = min(attempt_timeout_ms, breaker.attempt_ms)
     deadline_ms = now_ms + call.wait_ms + timeout_ms
     attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
     lane = Lane.POLLS if call.wait_ms else call.lane
@@ -225,11 +272,13 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         if failure is None:
             assert isinstance(reply, Reply)
             raise _rejection_error(with_key_hint(error, policy), reply, attempts, call)
-        outage = outage or Outage(nodes, now_ms, deadline_ms, policy.seen.value > 0)
+        outage = outage or policy.outage(now_ms, deadline_ms)
         outage.record(attempts.url, failure)
-        now_ms = policy.now_ms()
+        sent_ms, now_ms = now_ms, policy.now_ms()
         if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
             error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
+        else:
+            cause = failure
         if isinstance(reply, Reply):
             responded = error
         elif failure is FailureKind.UNTRUSTED:
@@ -253,11 +302,16 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
         following = attempts.after(
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
+        if call.writes and attempts.maybe_applied:
+            attempts.end_by(sent_ms + MAX_REPEAT_MS)
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
         is_full = failure is FailureKind.OVERLOADED and not attempts.maybe_applied
         if following is None or call.once or (is_full and not call.waits_for_room):
             error = outage.explained(with_last_response(error, responded))
+            if breaker is not None and following is None:
+                hung_ms = now_ms - sent_ms if call.writes else 0
+                breaker.gave_up(error.detail, cause, timeout_ms, now_ms, hung_ms)
             raise _exhausted_error(error, attempts, call)
         outage.before(following, now_ms)
         if following.pause_ms:

@@ -18,14 +18,24 @@ def drop_frames(error: errors.Unavailable) -> None:
     error.__traceback__ = None
 
 
+def remedy(may_be_dev: bool) -> str:
+    """Say what to do about a cluster that has never responded."""
+    if may_be_dev:
+        return "start a local cluster with `timeball dev`, or check the URLs (TIMEBALL_URLS)"
+    return "check that the nodes run, the network to them, and the URLs (TIMEBALL_URLS)"
+
+
 class Outage:
     """Follows the failed attempts of one call. It says nothing once any node has responded."""
 
-    def __init__(self, nodes: Nodes, began_ms: int, deadline_ms: int, was_connected: bool) -> None:
+    def __init__(
+        self, nodes: Nodes, began_ms: int, deadline_ms: int, was_connected: bool, may_be_dev: bool
+    ) -> None:
         self._nodes = nodes
         self._notice_ms = began_ms + _NOTICE_AFTER_MS
         self._deadline_ms = deadline_ms
         self._was_connected = was_connected
+        self._may_be_dev = may_be_dev
         self._untried = set(nodes.urls)
         self._is_silent = True
 
@@ -51,7 +61,7 @@ class Outage:
     def _advice(self) -> str:
         if self._untried or not self._is_silent:
             return ""
-        remedy = "start a local cluster with `timeball dev`, or check the URLs (TIMEBALL_URLS)"
+        advice = remedy(self._may_be_dev)
         if self._was_connected:
-            remedy = "check that the cluster still runs"
-        return f"No Timeball node responds at {', '.join(self._nodes.urls)}; {remedy}"
+            advice = "check that the cluster still runs"
+        return f"No Timeball node responds at {', '.join(self._nodes.urls)}; {advice}"

@@ -25,11 +25,11 @@ from timeball.client.transport.flow import (
     classify,
     log_index,
     pausing,
+    probing,
     target,
     with_key_hint,
     with_last_response,
 )
-from timeball.client.transport.outage import Outage
 
 T = TypeVar("T")
 
@@ -254,13 +254,18 @@ async def open_stream(
     With `direct`, the leader is tried first if it is known. `strong_path` is as in `HttpCall`.
     """
     nodes, now_ms = policy.nodes, policy.now_ms
+    if (breaker := policy.breaker) is not None:
+        if breaker.cause:
+            await transport.drive(probing(policy, breaker, timeout_ms))
+        timeout_ms = min(timeout_ms, breaker.wait_ms)
+        request = request._replace(timeout_ms=min(request.timeout_ms, breaker.attempt_ms))
     deadline_ms = now_ms() + timeout_ms
     attempts = Attempts(nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
     if policy.authorization is not None:
         request.headers["Authorization"] = policy.authorization
     gone: dict[str, errors.EventsGone] = {}
     responded: errors.TimeballError | None = None
-    outage = Outage(nodes, deadline_ms - timeout_ms, deadline_ms, policy.seen.value > 0)
+    outage = policy.outage(deadline_ms - timeout_ms, deadline_ms)
     while True:
         limit_ms = max(1, min(request.timeout_ms, deadline_ms - now_ms()))
         send = request._replace(
@@ -290,6 +295,8 @@ async def open_stream(
         )
         if following is None:
             error = outage.explained(with_last_response(error, responded))
+            if breaker is not None and not gone:
+                breaker.gave_up(error.detail, failure, timeout_ms, now_ms())
             raise _longest_history(gone) if gone else error
         outage.before(following, now_ms())
         if following.pause_ms:

@@ -22,6 +22,7 @@ from typing import Any, NoReturn, Self, get_args
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
 from timeball.client.api.current import (
+    configured_failover_wait,
     configured_middleware,
     set_for_tasks,
     worker_connection,
@@ -123,7 +124,11 @@ class Worker:
         owns_client = client is None
         if client is None:
             settings = worker_connection(urls, api_key, api_key_file, ca_file)
-            client = Client(settings, middleware=configured_middleware())
+            client = Client(
+                settings,
+                failover_wait_ms=configured_failover_wait(),  # for views in the same process
+                middleware=configured_middleware(),
+            )
         elif any(given is not None for given in (urls, api_key, api_key_file, ca_file)):
             raise TypeError(
                 "with a client, pass urls, api_key, api_key_file and ca_file to Client, not Worker"

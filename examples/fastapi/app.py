@@ -1,5 +1,6 @@
 """A FastAPI application that starts a job, shows it, and cancels it. Run `uvicorn app:app`."""
 
+from datetime import timedelta
 from typing import Annotated, Any
 
 from database import Sale, lifespan, sessions
@@ -8,8 +9,10 @@ from fastapi.responses import JSONResponse
 from sqlalchemy import func, select
 from tasks import Order, prepare
 
-from timeball import NotFound, TaskFailed
+from timeball import NotFound, TaskFailed, configure
+from timeball.client import OutcomeUnknown, Unavailable
 
+configure(failover_wait=timedelta(seconds=3))  # an outage of the cluster must not block the site
 app = FastAPI(lifespan=lifespan)
 
 User = Annotated[str, Header()]
@@ -33,6 +36,13 @@ OwnedId = Annotated[str, Depends(owned_id)]
 def job_not_found(_request: Request, _error: NotFound) -> JSONResponse:
     """Respond for a job that has left the cluster's history, or belongs to another task."""
     return JSONResponse({"detail": "no such order"}, 404)
+
+
+@app.exception_handler(Unavailable)
+@app.exception_handler(OutcomeUnknown)
+def cluster_is_down(_request: Request, _error: Exception) -> JSONResponse:
+    """Respond for the views that need the cluster. The others keep working."""
+    return JSONResponse({"detail": "please try again later"}, 503)
 
 
 @app.get("/sales")

@@ -7,7 +7,17 @@ from flask import abort, request
 from sqlalchemy import func, select
 from tasks import count_words
 
-from timeball import NotFound
+from timeball import NotFound, configure
+from timeball.client import OutcomeUnknown, Unavailable
+
+configure(failover_wait=timedelta(seconds=3))  # an outage of the cluster must not block the site
+
+
+@app.errorhandler(Unavailable)
+@app.errorhandler(OutcomeUnknown)
+def cluster_is_down(_error: Exception) -> tuple[dict[str, str], int]:
+    """Respond for the views that need the cluster. The others keep working."""
+    return {"detail": "please try again later"}, 503
 
 
 @app.get("/total")

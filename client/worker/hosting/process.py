@@ -105,9 +105,9 @@ class HostedWorker(Worker):
     def _start(self) -> Session:
         self._declarer.max_claim_delay_s = MAX_CLAIM_DELAY_S
         session = super()._start()
-        urls = self.client.connection_settings.urls
+        cluster = self.client.connection_settings
         self.client._policy.nodes.next_notice_ms = math.inf  # the worker logs outages itself
-        readiness = asyncio.create_task(log_readiness(session, self.name, urls))
+        readiness = asyncio.create_task(log_readiness(session, self.name, cluster))
         session.task.add_done_callback(lambda _: readiness.cancel())
         if self._probe is not None:
             self._probe.watch(session, self._queues)

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Sequence
 
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.transport.outage import remedy
 from timeball.client.worker.session import Session
 
 log = logging.getLogger("timeball.worker")
@@ -25,7 +26,7 @@ def why_not_ready(session: Session) -> str:
     return session.registration.problem or (pending and f"declaring its {pending}")
 
 
-async def log_readiness(session: Session, name: str, urls: Sequence[str]) -> None:
+async def log_readiness(session: Session, name: str, cluster: ConnectionSettings) -> None:
     """Run until the worker is ready."""
     notice_s = _FIRST_NOTICE_S
     while True:
@@ -42,11 +43,11 @@ async def log_readiness(session: Session, name: str, urls: Sequence[str]) -> Non
                 log.info("worker %s is not ready yet: %s", name, why_not_ready(session))
             else:
                 log.warning(
-                    "worker %s is waiting for the cluster at %s (%s); check the address, or start "
-                    "a local cluster with `timeball dev`",
+                    "worker %s is waiting for the cluster at %s (%s); %s",
                     name,
-                    ", ".join(urls),
+                    ", ".join(cluster.urls),
                     why_not_ready(session),
+                    remedy(cluster.may_be_dev),
                 )
     if not session.stopping:
         log.info("worker %s is ready (process %d)", name, os.getpid())

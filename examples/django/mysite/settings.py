@@ -2,8 +2,13 @@
 
 import os
 import sys
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
+
+import timeball
+
+timeball.configure(failover_wait=timedelta(seconds=3))  # an outage must not block the site
 
 DEBUG = True
 SECRET_KEY = "for development only"
