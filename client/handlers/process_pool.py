@@ -3,6 +3,7 @@
 Each running handler has a process to itself, which is reused for the next one. A process that
 dies fails only its own attempt. An interrupted handler is notified, and killed after
 `END_GRACE_MS`. The processes that an attempt started are killed before its outcome is reported.
+Nothing that a process sends counts once its kill has begun: it may have seen its programs end.
 
 A process must import the same modules as its worker. `multiprocessing` runs `python -c`, which
 looks in the working directory first, and the worker's `sys.path` does too. A `signal.py` or
@@ -254,7 +255,7 @@ class _Process:
         try:
             self._pipe.send(run)
             with context.interrupted.calling(partial(self._interrupt, context, loop)):
-                while not isinstance(message := self._pipe.recv(), Finished):
+                while not isinstance(message := self._receive(), Finished):
                     if isinstance(message, ClientCall):
                         calls.start(message)
                     elif message.token == context.token:  # else it is of an earlier handler
@@ -286,6 +287,12 @@ class _Process:
     def _pid(self) -> int:
         assert self._process.pid is not None
         return self._process.pid
+
+    def _receive(self) -> Any:
+        message = self._pipe.recv()
+        if self._killed:
+            raise EOFError
+        return message
 
     def _reply(self, reply: ClientReply) -> None:
         with self._lock, contextlib.suppress(OSError):

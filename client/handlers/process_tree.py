@@ -24,7 +24,7 @@ from typing import NoReturn
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 1, 36, 37
 _MAX_PASSES = 10
-"""A process may fork while it is being killed, so the search is repeated."""
+"""A process may fork while it is being stopped, so the search is repeated."""
 
 
 def become_root() -> None:
@@ -80,22 +80,34 @@ def kill(root: int) -> None:
             command = ["taskkill", "/F", "/T", "/PID", str(root)]
             subprocess.run(command, capture_output=True, check=False)
         return
+    if root != os.getpid():  # else it would see its programs end, and go on
+        with contextlib.suppress(OSError):
+            os.killpg(root, signal.SIGSTOP)
     kill_descendants(root)
     with contextlib.suppress(OSError):
         os.killpg(root, signal.SIGKILL)
 
 
 def kill_descendants(root: int, spared: Collection[int] = ()) -> set[int]:
-    """Kill the processes that `root` started, except `spared` and theirs. Return their ids."""
-    killed: set[int] = set()
+    """Kill the processes that `root` started, except `spared` and theirs. Return their ids.
+
+    All are stopped first, so that a script does not go on to its next command.
+    """
+    stopped: set[int] = set()
     for _ in range(_MAX_PASSES):
-        if not (found := descendants(root, spared) - killed):
+        if not (found := descendants(root, spared) - stopped):
             break
-        for pid in found:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        killed |= found
-    return killed
+        _signal_each(found, signal.SIGSTOP)
+        stopped |= found
+    if stopped:  # Windows has neither signal
+        _signal_each(stopped, signal.SIGKILL)
+    return stopped
+
+
+def _signal_each(pids: Collection[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            os.kill(pid, number)
 
 
 def descendants(root: int, spared: Collection[int] = ()) -> set[int]:

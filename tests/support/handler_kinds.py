@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import threading
 import time
+from pathlib import Path
 
 from timeball.client import NonRetryable, RetryLater, current_execution, task
 
@@ -72,3 +74,11 @@ def outlive_a_signal(context):
 def square(number: int) -> list[int]:
     """A task that runs in a child process."""
     return [number * number, os.getpid()]
+
+
+def run_unchecked(context):
+    """Run a script without looking at its exit code. The payload is its directory."""
+    script = "setsid sh -c 'echo > began; sleep 600; echo > went-on'"
+    subprocess.run(script, shell=True, cwd=context.payload, check=False)
+    Path(context.payload, "went-on").touch()
+    return "converted"

@@ -278,10 +278,10 @@ class WorkerProcess:
 
     def _abandon(self) -> None:
         """Note the handlers that still run, and the other leases of a worker that is cut off."""
-        if self._session is None or self._worker is None:
+        if self._session is None or self._worker is None or self._abandoned is not None:
             return
         if leases := self._session.running() if self._session.task.done() else self._session.held():
-            if self._probe is not None and self._abandoned is None:
+            if self._probe is not None:
                 for lease in leases:
                     if not lease.finished:
                         self._probe.count_attempt(lease, "released")
@@ -300,9 +300,11 @@ class WorkerProcess:
         try:
             session, supervisor = self._session, self._supervisor
             working = session is not None and not session.task.done()
-            if working:
+            if session is not None and working:
                 self._abandon()
                 self._send_report()
+                for lease in session.held():  # a handler may return when its program is killed
+                    lease.context.lose("its worker process is ending")
                 for child in multiprocessing.active_children():
                     process_tree.kill(cast(int, child.pid))
             for stream in (sys.stdout, sys.stderr):

@@ -10,7 +10,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 TASKS = """\
-import os, time
+import os, subprocess, time
 from timeball.client import task
 
 @task(queue="{queue}")
@@ -22,6 +22,14 @@ def hang():
 @task(queue="{queue}")
 def healthy():
     return "well"
+
+@task(queue="{queue}")
+async def block():
+    from timeball.client.worker.hosting import process
+    process._STOP_S = 0.0
+    report = process.Abandoned.report
+    process.Abandoned.report = lambda self: (time.sleep(2), report(self))  # a slow connection
+    subprocess.run("echo blocking; exec sleep 600", shell=True)
 """
 WORKER = "worker tasks --api-key-file worker.key --ca-file ca.pem"
 
@@ -67,4 +75,14 @@ async def test_a_supervisor_releases_the_job_that_outlasts_the_drain(project):
     worker.process.terminate()
     assert await worker.exit_code() == 0
     view = await project.client.execution(hung, consistency="strong")
+    assert (view.attempts_used, view.attempts[0].outcome) == (0, "released")
+
+
+async def test_a_job_whose_program_is_killed_at_the_exit_deadline_is_released(project):
+    worker = await project.run(f"{WORKER} --drain 1ms")
+    job = await project.call("block")
+    await worker.expect("blocking")
+    worker.process.terminate()
+    await worker.exit_code()
+    view = await project.client.execution(job, consistency="strong")
     assert (view.attempts_used, view.attempts[0].outcome) == (0, "released")

@@ -15,9 +15,11 @@ from support.handler_kinds import (
     misbehave,
     obedient,
     outlive_a_signal,
+    run_unchecked,
     stubborn,
 )
 from timeball.client import Client, Worker
+from timeball.client.handlers import process_tree
 
 CLAIMS = "/v1/claims"
 BEAT = "/v1/executions/heartbeat"
@@ -161,6 +163,48 @@ async def test_handler_process_that_ignores_cancellation_is_killed(kit, tmp_path
     await work(kit, mark_then_hang, grant, then=then, run_in="process")
     with pytest.raises(ProcessLookupError):
         os.kill(int(mark.read_text()), 0)
+
+
+async def interrupt_a_script(kit, directory, cause):
+    """Cancel the job of `run_unchecked`, or end its worker's drain. Return the reports' paths."""
+
+    async def cancel(seen):
+        return kit.beats(seen, "cancel_requested")
+
+    async def then(peer, worker):
+        await asyncio.to_thread(_until_written, directory / "began")
+        if cause == "cancel":
+            peer.usual[BEAT] = cancel
+            await peer.until(lambda: peer.to(RELEASE) + peer.to(COMPLETE))
+
+    grant = kit.granted(kit.delivery(1, lease_ms=3_000, payload=str(directory)))
+    peer, _ = await work(kit, run_unchecked, grant, then=then, stop_ms=0, run_in="process")
+    return [path for path in (COMPLETE, FAIL, RELEASE) if peer.to(path)]
+
+
+@pytest.mark.parametrize("cause", ["cancel", "drain"])
+async def test_a_process_does_not_go_on_when_the_worker_kills_its_program(
+    kit, tmp_path, monkeypatch, cause
+) -> None:
+    def on_a_busy_machine(*arguments, search=process_tree.descendants):
+        time.sleep(0.2)
+        return search(*arguments)
+
+    monkeypatch.setattr(process_tree, "descendants", on_a_busy_machine)
+    monkeypatch.setattr("timeball.client.worker.session.CANCEL_GRACE_MS", 20_000)
+    assert await interrupt_a_script(kit, tmp_path, cause) == [RELEASE]
+    assert not (tmp_path / "went-on").exists()
+
+
+async def test_a_result_that_a_process_sends_during_its_kill_is_ignored(
+    kit, tmp_path, monkeypatch
+) -> None:
+    def kill_only_programs(root):  # as if a thread of the process had not been stopped yet
+        process_tree.kill_descendants(root)
+        time.sleep(0.5)
+
+    monkeypatch.setattr(process_tree, "kill", kill_only_programs)
+    assert await interrupt_a_script(kit, tmp_path, "cancel") == [RELEASE]
 
 
 async def test_signal_to_the_process_group_kills_no_handler(kit) -> None:
