@@ -335,7 +335,7 @@ class VirtualCluster:
         if length < timedelta():
             raise ValueError(f"cannot advance by a negative duration: {length}")
         await self._follow_frozen_time()
-        await self._parts()[0].pass_until(self.now_ms + length // _MS)
+        await self._pass_until(self.now_ms + length // _MS)
 
     async def advance_to(self, instant: Instant) -> None:
         """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
@@ -343,7 +343,16 @@ class VirtualCluster:
         await self._follow_frozen_time()
         if to_ms < self.now_ms:
             raise ValueError(f"cannot go back in time: {instant} is before {self.now.isoformat()}")
-        await self._parts()[0].pass_until(to_ms)
+        await self._pass_until(to_ms)
+
+    async def _pass_until(self, to_ms: int) -> None:
+        time = self._parts()[0]
+        with self._advancing(to_ms):
+            await time.pass_until(to_ms)
+
+    def _advancing(self, until_ms: int) -> AbstractContextManager[None]:
+        assert self._dormancy is not None
+        return self._dormancy.advancing(until_ms)
 
     async def run_due(self, *, within: timedelta = DAY) -> timedelta:
         """Run executions until none is due, and return how much virtual time passed.
@@ -371,7 +380,7 @@ class VirtualCluster:
         def passed() -> timedelta:
             return int((clock() - began_s) * 1_000 + 1e-3) * _MS
 
-        with time.asked():
+        with time.asked(), self._advancing(time.now_ms + within // _MS):
             await time.rest()
             while executions := left():
                 if (left_ms := (within - passed()) // _MS) <= 0:

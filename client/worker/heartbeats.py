@@ -316,9 +316,9 @@ class LeaseKeeper:
         times = [lease.deadline_ms for lease in leases]
         if not self._beating:
             times += [min(lease.beat_due_ms, lease.progress_due_ms) for lease in leases]
-        self._wake_ms = wake_ms = min(times, default=now_ms + _MAX_SLEEP_MS)
+        self._wake_ms = wake_ms = min(times, default=NEVER_MS)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(1, wake_ms - now_ms) / 1_000):
+            async with asyncio.timeout(max(1, wake_ms - now_ms) / 1_000 if times else None):
                 await self._wake.wait()
 
     async def _beat_in_background(self, due: list[Lease]) -> None:

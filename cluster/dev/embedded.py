@@ -29,12 +29,15 @@ from timeball.cluster.config import (
     Settings,
 )
 from timeball.cluster.derived.failures import StateObserver
+from timeball.cluster.dev.liveness import Liveness
 from timeball.cluster.dev.single_node_consensus import TERM, SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.server.node import DISPATCH, Node
+from timeball.cluster.services.queues import settings_of
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, JobState
 from timeball.cluster.state.schema.operations import PauseJob, ResumeJob, RewindLogTime
+from timeball.cluster.state.schema.settings import PAUSED
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp
 
@@ -116,6 +119,7 @@ class EmbeddedNode(Node):
             ),
         )
         self.group.consensus.add_observer(_ChangeObserver(lambda _: changed()))
+        self.liveness = Liveness(self.group.services)
 
     async def start(self) -> None:
         """Become the leader, without opening any port or file."""
@@ -177,6 +181,25 @@ class EmbeddedNode(Node):
     def scheduled(self) -> list[Execution]:
         """Return all unfinished executions, including a recurring job's planned occurrences."""
         return self._left(lambda _: True)
+
+    def next_due_ms(self) -> int:
+        """Return when an execution is due or reaches its deadline; `MAX_INSTANT_MS` if none does.
+
+        One that is overdue counts only if its queue is active and has a worker.
+        """
+        now_ms, services = self.wall_clock_ms(), self.group.services
+        has_worker = services.dispatcher.workers().has_worker
+
+        def counts(execution: Execution) -> bool:
+            queue = execution.job.queue
+            is_served = has_worker(queue) and settings_of(services, queue)[0].state != PAUSED
+            return not execution.is_paused and (execution.due_ms > now_ms or is_served)
+
+        for end_ms in (now_ms + _LOOK_MS, MAX_INSTANT_MS):  # listing all buckets sorts them
+            for _, bucket in services.state.pending.upto(end_ms):
+                if times_ms := [each.due_ms for each in bucket if counts(each)]:
+                    return min(*times_ms, self.next_deadline_ms())
+        return self.next_deadline_ms()
 
     def next_deadline_ms(self) -> int:
         """Return when the next deadline cancels an execution; `MAX_INSTANT_MS` if none does."""

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -55,6 +56,9 @@ class Holds:
         self._term = -1
         self._since_s = 0.0
         self._confirmed_s: dict[Subject, float] = {}
+        self.kept: set[Subject] = set()
+        """Held without confirmations, while a virtual cluster pauses its workers' polls."""
+        self.on_confirm: Callable[[Subject], None] = lambda _: None
 
     def enter(self, term: int) -> None:
         """Call this first in each request. It forgets what an earlier term saw."""
@@ -65,10 +69,18 @@ class Holds:
     def confirm(self, subject: Subject) -> None:
         """Record that live code agrees with the declaration in effect."""
         self._confirmed_s[subject] = _now_s()
+        self.on_confirm(subject)
 
     def is_held(self, subject: Subject) -> bool:
         """Whether code that agrees with the declaration in effect may still be running."""
-        return _now_s() - self._confirmed_s.get(subject, self._since_s) < HOLD_S
+        age_s = _now_s() - self._confirmed_s.get(subject, self._since_s)
+        return age_s < HOLD_S or subject in self.kept
+
+    def next_lapse_s(self) -> float:
+        """Return in how many seconds a hold ends, unless it is confirmed again."""
+        times_s = [at_s for subject, at_s in self._confirmed_s.items() if subject not in self.kept]
+        left_s = (at_s + HOLD_S - _now_s() for at_s in (self._since_s, *times_s))
+        return min((each for each in left_s if each > 0), default=math.inf)
 
 
 def _now_s() -> float:

@@ -1,0 +1,63 @@
+"""Counts workers as alive while a virtual cluster holds their polls.
+
+A leader lists a worker, and holds its declarations, only as long as the worker repeats them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from timeball.cluster.dispatch.worker_registry import Presence, WorkerRegistry
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema.declarations import Subject
+
+_FOREVER_MS = 2**60
+_CONFIRMED: ContextVar[set[Subject]] = ContextVar("timeball_confirmed")
+
+
+class Liveness:
+    """What one node takes as repeated without a request, until `release`."""
+
+    def __init__(self, services: Services) -> None:
+        self._dispatcher = services.dispatcher
+        self._holds = services.declaration_holds
+        self._holds.on_confirm = lambda subject: _CONFIRMED.get(set()).add(subject)
+        self._kept: dict[Presence, WorkerRegistry] = {}
+
+    @contextmanager
+    def confirmations(self) -> Iterator[set[Subject]]:
+        """Collect the declarations that the current task's request confirms."""
+        token = _CONFIRMED.set(subjects := set[Subject]())
+        try:
+            yield subjects
+        finally:
+            _CONFIRMED.reset(token)
+
+    def keep_declarations(self, subjects: set[Subject]) -> None:
+        """Keep these declarations held."""
+        self._holds.kept |= subjects
+
+    def keep_worker(self, name: str) -> None:
+        """Keep a worker listed in all its queues."""
+        registry = self._dispatcher.workers()
+        for presence in registry.of_worker(name):
+            presence.until_ms = _FOREVER_MS
+            self._kept[presence] = registry
+
+    def release(self) -> None:
+        """Let all that was kept age again, as if it had just been repeated."""
+        while self._holds.kept:
+            self._holds.confirm(self._holds.kept.pop())
+        for presence, registry in self._kept.items():
+            presence.until_ms = 0
+            registry.heard(presence.worker, presence.queue, 0)
+        self._kept.clear()
+
+    def next_lapse_s(self) -> float:
+        """Return in how many seconds a worker or declaration lapses, unless it is repeated."""
+        registry = self._dispatcher.workers()
+        listed = (each for name in registry.names() for each in registry.of_worker(name))
+        until_ms = min((each.until_ms for each in listed), default=_FOREVER_MS)
+        return min((until_ms - registry.monotonic_ms()) / 1_000, self._holds.next_lapse_s())
