@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -44,6 +45,14 @@ async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
         key = None if page.last else page.cells[-1][0]
 
 
+def change_archive(engine: StorageEngine, command: commands.Change) -> commands.Summary:
+    """Change an archive that no node has open. Raises ArchiveUnavailable."""
+    reply = engine.change(command)
+    if isinstance(reply, commands.Failure):
+        raise ArchiveUnavailable(reply.detail)
+    return reply
+
+
 def restore_archive(
     file: BinaryIO,
     info: BackupInfo,
@@ -61,12 +70,7 @@ def restore_archive(
         if one.settings.archive_keep_ms or one.settings.archive_max_bytes
     }
     with closing(StorageEngine()) as engine:
-
-        def change(command: commands.Change) -> commands.Summary:
-            reply = engine.change(command)
-            if isinstance(reply, commands.Failure):
-                raise ArchiveUnavailable(reply.detail)
-            return reply
+        change = partial(change_archive, engine)
 
         def add(frame: bytes) -> None:
             part = _decode(frame)

@@ -93,10 +93,10 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
             f"with generation {generation}, job ids and fencing tokens would come too close to "
             "2**53, the largest exact integer in JSON clients"
         )
-    holds = [(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)]
+    release = release_all(state)
     # The backup may be restored in order to undo one of them.
     stops = [StopBulk(one, "stopped by a restore") for one in state.bulk_actions.running]
-    changes: list[AnyOperation] = [Release(holds), *stops]
+    changes: list[AnyOperation] = [release, *stops]
     if state.level >= AUDIT_LOG:
         retention = state.audit.retention if state.audit.size else DEFAULT_RETENTION
         note = AuditNote(retention, detail=f"index={state.applied_index} generation={generation}")
@@ -104,7 +104,12 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
     applied = state.apply(index, encode_entry(state.log_time_ms, changes))
     if applied.halt is not None:
         raise BadBackup(applied.halt)
-    return len(holds)
+    return len(release.holds)
+
+
+def release_all(state: StateMachine) -> Release:
+    """Return the operation after which no token of the old cluster is accepted."""
+    return Release([(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)])
 
 
 def _accepting_reports(state: StateMachine) -> Iterator[Execution]:
@@ -150,15 +155,11 @@ def write_data_directory(
 
 def _write_snapshot(snapshots: SnapshotStore, state: StateMachine) -> int:
     digest = hashlib.sha256()
-    with closing(snapshots.begin(SnapshotPosition(state.applied_index, _TERM))) as file:
-        try:
-            file.open()
-            for chunk in state.dump():
-                digest.update(chunk)
-                file.add(chunk)
-            file.seal()
-            snapshots.publish(file)
-        except BaseException:
-            snapshots.abandon(file)
-            raise
+
+    def hashed() -> Iterator[bytes]:
+        for chunk in state.dump():
+            digest.update(chunk)
+            yield chunk
+
+    snapshots.write(SnapshotPosition(state.applied_index, _TERM), hashed())
     return int.from_bytes(digest.digest()[:6], "big")

@@ -25,6 +25,9 @@ from msgspec.structs import replace
 
 from timeball.client.runtime.dev_ports import DEV_DIRECTORY, DEV_PORTS_FILE
 from timeball.client.runtime.logs import LogFormat, log_format_option, log_to_stderr
+from timeball.cluster.archive.commands import RetentionPolicy
+from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
+from timeball.cluster.backup.recover import Recovery
 from timeball.cluster.cli.dev_config import (
     HTTP_PORT,
     MAX_BASE_PORT,
@@ -52,7 +55,6 @@ from timeball.cluster.server.exit_codes import (
     reporting_errors,
 )
 from timeball.cluster.server.node import Node
-from timeball.cluster.state.machine import StateMachine
 
 _log = logging.getLogger("timeball")
 
@@ -303,14 +305,22 @@ async def _watch_nodes(cluster: LocalCluster) -> None:
     is_flag=True,
     help="Confirm that writes missing from the survivor will be lost.",
 )
+@click.option(
+    "--generation",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Use 2 if a cluster that was restored from a backup has run jobs since this disk was last "
+    "in use; 3 after two restores, and so on. This keeps job ids and fencing tokens rising.",
+)
 @reporting_errors()
-def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
+def recover(config: Path, survivor: str, force_new_cluster: bool, generation: int) -> None:
     """Rebuild a cluster from ONE surviving node after a majority of its disks is lost for good.
 
     Stop all nodes first. The data directories of the other nodes must be empty: each is filled with
     a copy of the survivor's, which you then move to its machine. Writes that the survivor had not
-    received are LOST, even if they were acknowledged. Never start a node on one of the lost disks
-    again.
+    received are LOST, even if they were acknowledged. Jobs that were running run again. Never start
+    a node on one of the lost disks again.
 
     If nodes were ever added, removed or moved, the nodes in the configuration file become the
     members. The file may then list only the survivor, to grow again with `timeball cluster add`.
@@ -325,20 +335,28 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
             "--force-new-cluster",
             EXIT_CONFIG,
         )
-    rng = random.SystemRandom()
+    rng, recovery = random.SystemRandom(), Recovery(generation, wall_clock_ms())
     try:
         last = recover_from_survivor(
             RealDisk(),
             survivor,
             {name: settings.data_dir(name) for name in names},
             settings.cluster_id or cluster_id(settings.name, names),
-            StateMachine(),
+            recovery.state,
             RaftSettings(cluster=settings.name),
             lambda: rng.randrange(1, MAX_INCARNATION),
             settings.members(),
+            on_applied=recovery.on_applied,
+            fence=recovery.fence,
         )
     except OSError as error:
         raise _unusable_data_dir(error, settings, survivor) from error
+    if (archive := settings.archive).enabled:
+        policy = RetentionPolicy(archive.keep_ms, archive.max_bytes, archive.keep_runs)
+        try:
+            recovery.continue_archive(settings.data_dir(survivor) / DIRECTORY, policy, last)
+        except ArchiveUnavailable as error:
+            click.echo(f"Warning: the archive will lack its latest records: {error}", err=True)
     click.echo(
         f"rebuilt the cluster from node {survivor}, up to log index {last}. Data directories:"
     )

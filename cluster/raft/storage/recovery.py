@@ -1,29 +1,27 @@
 """Disaster recovery: builds a new cluster from one surviving data directory.
 
-Every member gets a copy of the survivor's data and becomes a founding voter. Writes that the
-survivor had not received are lost, even acknowledged ones, so this never happens automatically. All
-nodes must be stopped; their directories are locked during the recovery.
+Every member gets a snapshot of the survivor's whole log, and becomes a founding voter. Writes that
+the survivor had not received are lost, even acknowledged ones, so this never happens automatically.
+All nodes must be stopped; their directories are locked during the recovery.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.interface import StateMachine
-from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.errors import Halted, Misconfigured
+from timeball.cluster.raft.interface import Applied, StateMachine
+from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.storage.filesystem import Disk
-from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.metadata import VOTER, Metadata, MetadataStore
+from timeball.cluster.raft.storage.metadata import VOTER, MetadataStore
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.raft.storage.storage import Storage
-
-_COPIED = ("journal-", "snapshot-")
-_PIECE_BYTES = 1024 * 1024
 
 
 def recover_from_survivor(
@@ -35,8 +33,14 @@ def recover_from_survivor(
     settings: RaftSettings,
     new_incarnation: Callable[[], int],
     members: Members | None = None,
+    *,
+    on_applied: Callable[[int, Applied], None] = lambda _index, _applied: None,
+    fence: Callable[[int], int] = lambda last_index: last_index + 1,
 ) -> int:
     """Fill the other nodes' empty `directories` from the survivor's. Return its last log index.
+
+    `machine` applies the survivor's log, and `on_applied` gets each result. Then `fence` gets the
+    last log index, may change `machine`, and returns the higher index of the new cluster's start.
 
     If the cluster's members have ever changed, the new cluster has `members`, which must be named
     like `directories`. By default it has the survivor's members, and all of them vote.
@@ -47,6 +51,7 @@ def recover_from_survivor(
     Raises:
         Misconfigured: Another directory is not empty, or the survivor was not a voter.
         Corrupted: The survivor's files cannot be trusted.
+        Halted: The survivor's log cannot be applied.
     """
     for name, directory in directories.items():
         if name != survivor:
@@ -59,44 +64,52 @@ def recover_from_survivor(
                 f"cannot recover from node {survivor!r}: it was not a voter, so its log "
                 "may be incomplete; choose another node"
             )
-        added_index = _replace_members(storage, sorted(directories), members)
-        before = storage.metadata
+        last_index = storage.log.last_index
+        members = _new_members(storage.members_at(last_index), sorted(directories), members)
+        _apply_log(storage, machine, on_applied)
+        position = SnapshotPosition(fence(last_index), before.term + 1)
+        head, added_index = [], 0
+        if members is not None:
+            added_index = position.index
+            nodes = [replace(one, votes=True, added_index=added_index) for one in members.nodes]
+            head = [Members(tuple(nodes), members.removed, added_index).encode()]
         founders = {name: new_incarnation() for name in directories}
-
-        def member(name: str) -> Metadata:
-            return msgspec.structs.replace(
-                before, node=name, term=before.term + 1, vote=None,
+        for name in sorted(directories, key=lambda name: name == survivor):
+            metadata = replace(
+                before, node=name, term=position.term, vote=None,
                 incarnation=founders[name], founders=founders, added_index=added_index,
             )  # fmt: skip
-
-        for name in directories:
-            if name != survivor:
-                _copy(disk, directories[survivor], directories[name])
-                MetadataStore(disk, directories[name]).save(member(name))
-        MetadataStore(disk, directories[survivor]).save(member(survivor))
-        return storage.log.last_index
+            # A snapshot of a later term than the metadata's would count as corruption.
+            MetadataStore(disk, directories[name]).save(metadata)
+            with closing(machine.dump()) as dump:
+                SnapshotStore(disk, directories[name]).write(position, chain(head, dump))
+        return last_index
 
 
-def _replace_members(storage: Storage, names: list[str], members: Members | None) -> int:
-    """Append the new cluster's members, unless they never changed. Return that index, or 0.
-
-    The entry has a term of its own, and every new member gets it, so it is never truncated.
-    """
-    stored = storage.members_at(storage.log.last_index)
+def _new_members(stored: Members | None, names: list[str], given: Members | None) -> Members | None:
+    """Return the new cluster's members, or None if the members have never changed."""
     if stored is None:
-        return 0
-    members = members or stored
+        return None
+    members = given or stored
     if members.names != names:
         raise Misconfigured(
             f"the cluster's members are {', '.join(members.names)}, not {', '.join(names)}; "
             "update the configuration file"
         )
-    index, term = storage.log.last_index + 1, storage.metadata.term + 1
-    nodes = [msgspec.structs.replace(one, votes=True, added_index=index) for one in members.nodes]
-    storage.save_vote(term, None)
-    storage.append(Entry(Members(tuple(nodes), stored.removed, index).encode(), index, term))
-    storage.sync()
-    return index
+    return Members(members.nodes, stored.removed, stored.index)
+
+
+def _apply_log(
+    storage: Storage, machine: StateMachine, on_applied: Callable[[int, Applied], None]
+) -> None:
+    """Apply all entries after the snapshot, as the survivor would commit them if it led."""
+    for index in range(storage.position.index + 1, storage.log.last_index + 1):
+        data = storage.entry(index).data
+        if data and not data.startswith(MEMBERS_PREFIX):
+            applied = machine.apply(index, data)
+            if applied.halt is not None:
+                raise Halted(f"log entry {index} cannot be applied: {applied.halt}")
+            on_applied(index, applied)
 
 
 def _check_empty(disk: Disk, name: str, directory: Path) -> None:
@@ -107,15 +120,3 @@ def _check_empty(disk: Disk, name: str, directory: Path) -> None:
                 f"the data directory of node {name!r} is not empty ({directory} contains "
                 f"{held[0]}); move it away first"
             )
-
-
-def _copy(disk: Disk, source: Path, target: Path) -> None:
-    """Copy log and snapshots, durably."""
-    for name in disk.names(source):
-        if not name.startswith(_COPIED):
-            continue
-        with closing(disk.open(source / name)) as old, closing(disk.create(target / name)) as new:
-            for offset in range(0, old.size(), _PIECE_BYTES):
-                new.append(old.read(offset, _PIECE_BYTES))
-            new.sync()
-    disk.sync_directory(target)

@@ -17,8 +17,8 @@ If the cluster's members have ever changed, the first chunk holds them.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from zlib import crc32
 
@@ -257,6 +257,19 @@ class SnapshotStore:
         """Begin to write a snapshot; `publish` or `abandon` must follow, and `close`."""
         path = self._directory / _WRITING
         return SnapshotFileWriter(path, self._disk.create(path), position)
+
+    def write(self, position: SnapshotPosition, chunks: Iterable[bytes]) -> None:
+        """Write and publish a whole snapshot at once."""
+        with closing(self.begin(position)) as file:
+            try:
+                file.open()
+                for chunk in chunks:
+                    file.add(chunk)
+                file.seal()
+                self.publish(file)
+            except BaseException:
+                self.abandon(file)
+                raise
 
     def abandon(self, writing: SnapshotFileWriter) -> None:
         """Try to delete an unfinished snapshot. The next start removes any leftover."""

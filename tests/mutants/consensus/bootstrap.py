@@ -276,29 +276,24 @@ RULES = (
         "recovery-keeps-the-term",
         "A forced new cluster begins in a later term.",
         f"{RECOVERY}::recover_from_survivor",
-        "term=before.term + 1",
-        "term=before.term",
+        "before.term + 1",
+        "before.term",
         ["test_new_cluster_can_be_forced_from_one_surviving_disk"],
     ),
     Mutant(
         "recovery-changes-the-survivor-first",
         "The survivor is changed last: until then a recovery can be repeated.",
         f"{RECOVERY}::recover_from_survivor",
-        "        for name in directories:\n"
-        "            if name != survivor:\n"
-        "                _copy(",
-        "        MetadataStore(disk, directories[survivor]).save(member(survivor))\n"
-        "        for name in directories:\n"
-        "            if name != survivor:\n"
-        "                _copy(",
+        "name == survivor",
+        "name != survivor",
         ["test_power_loss_during_forced_recovery_leaves_no_partial_cluster"],
     ),
     Mutant(
         "recovery-copies-are-not-durable",
         "A copy is durable before the recovery ends.",
-        f"{RECOVERY}::_copy",
-        "new.sync()",
-        "pass",
+        "cluster/raft/storage/snapshots.py::SnapshotStore.write",
+        "self.publish(file)",
+        "self._publish(file.path, position.index)",
         [
             "test_new_cluster_can_be_forced_from_one_surviving_disk",
             "test_power_loss_during_forced_recovery_leaves_no_partial_cluster",

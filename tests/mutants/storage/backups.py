@@ -4,6 +4,7 @@ from mutants.mutant import Mutant
 
 FORMAT = "client/messages/backup.py::BackupDecoder"
 RESTORE = "cluster/backup/restore.py"
+RECOVER = "cluster/backup/recover.py::Recovery"
 BOOTSTRAP = "cluster/raft/core/bootstrap.py::Membership"
 OLD_TOKENS = "test_restore_invalidates_old_tokens_and_reruns_their_executions"
 
@@ -55,6 +56,22 @@ RULES = (
         "generation * INDEX_GAP",
         "generation",
         ["test_restored_cluster_issues_ids_and_tokens_above_those_of_the_old_cluster"],
+    ),
+    Mutant(
+        "recovery-skips-no-indexes",
+        "Ids and tokens after a recovery exceed those that the lost disks had.",
+        f"{RECOVER}.fence",
+        "RECOVERY_GAP + elapsed_ms",
+        "1",
+        ["test_ids_and_tokens_after_a_recovery_exceed_those_that_the_survivor_never_saw"],
+    ),
+    Mutant(
+        "recovery-keeps-leases",
+        "A recovery voids the leases of the old cluster.",
+        f"{RECOVER}.fence",
+        "[release_all(state)]",
+        "[]",
+        ["test_recovery_invalidates_old_tokens_and_reruns_their_executions"],
     ),
     Mutant(
         "restore-exceeds-json-integers",
