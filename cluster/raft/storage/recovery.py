@@ -16,8 +16,9 @@ from msgspec.structs import replace
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, Misconfigured
-from timeball.cluster.raft.interface import Applied, StateMachine
+from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
+from timeball.cluster.raft.observer import Applied
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.storage.metadata import VOTER, MetadataStore
 from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
