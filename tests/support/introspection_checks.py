@@ -165,15 +165,35 @@ async def check_threads():
 
 
 async def check_is_in_finally():
-    unknown = []
-    with suppress(ValueError):
-        assert not ask.is_in_finally(unknown.append)
+    answers = []
+    for error in (None, ValueError, KeyError, ExceptionGroup("", [OSError()])):
+        try:
+            try:
+                with suppress(OSError):
+                    assert not ask.is_in_finally()
+                if error:
+                    raise error
+            except ValueError:
+                assert not ask.is_in_finally()
+            except KeyError:
+                with suppress(OSError):
+                    assert not ask.is_in_finally()
+            finally:
+                answers.append(ask.is_in_finally())
+                try:
+                    with suppress(OSError):
+                        answers.append(ask.is_in_finally())
+                    raise ValueError
+                except ValueError:
+                    answers.append(ask.is_in_finally())
+        except* OSError:
+            assert not ask.is_in_finally()
+        assert not ask.is_in_finally()
+    assert answers == [True] * 12
     try:
-        pass
-    finally:
-        assert ask.is_in_finally(unknown.append)
-    assert not eval("ask.is_in_finally(unknown.append)", {"ask": ask, "unknown": unknown})
-    assert unknown == ["<module>"]
+        raise ValueError
+    except:  # noqa: E722
+        assert not ask.is_in_finally()
 
 
 async def check_calling_line():

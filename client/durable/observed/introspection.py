@@ -1,4 +1,4 @@
-"""All that durable tasks read from asyncio's private state, closures, frames and source files.
+"""All that durable tasks read from asyncio's private state, closures, frames and bytecode.
 
 Python has no public answer to these questions. Each function says what it returns when it cannot
 tell, and that answer is the safe one: a run stays in its worker longer, or it gets a warning.
@@ -19,25 +19,26 @@ A future that a done callback holds is a *join*, as in `gather`, `shield` and an
 
 from __future__ import annotations
 
-import ast
 import asyncio
+import dis
 import functools
 import gc
-import linecache
 import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, pairwise, takewhile
 from traceback import walk_stack
-from types import CoroutineType, FrameType, MethodType
+from types import CodeType, CoroutineType, FrameType, MethodType
 from typing import Any
 
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
 _ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
+_NOT_IN_FINALLY = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START")
+"""The instructions by which the handler of an `except`, `except*` or `with` is recognised."""
 
 
 # --- tasks and loops -------------------------------------------------------------------------
@@ -259,20 +260,13 @@ def calling_line(depth: int) -> object:
     return frame.f_code, frame.f_lineno
 
 
-def is_in_finally(on_unknown: Callable[[str], None]) -> bool:
-    """Whether the caller is in a `finally` block of its handler, or leaves a `with` block.
-
-    A function whose source cannot be read counts as outside one, and `on_unknown` gets its name.
-    """
-    for frame in _frames_of_handler():
-        code = frame.f_code
-        if code.co_name in ("__exit__", "__aexit__"):
-            return True
-        if (blocks := _finally_blocks(code.co_filename)) is None:
-            on_unknown(code.co_name)
-        elif any(frame.f_lineno in lines for lines in blocks):
-            return True
-    return False
+def is_in_finally() -> bool:
+    """Whether the caller is in a `finally` block of its handler, or leaves a `with` block."""
+    return any(
+        frame.f_code.co_name in ("__exit__", "__aexit__")
+        or frame.f_lineno in _finally_lines(frame.f_code)
+        for frame in _frames_of_handler()
+    )
 
 
 def _frames_of_handler() -> Iterator[FrameType]:
@@ -283,14 +277,21 @@ def _frames_of_handler() -> Iterator[FrameType]:
     return takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
 
 
-@functools.cache
-def _finally_blocks(filename: str) -> list[range] | None:
-    """A frame does not show that it is in such a block, unless an exception has led there."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):
-        return None
-    if not tree.body:
-        return None
-    blocks = (x.finalbody for x in ast.walk(tree) if isinstance(x, ast.Try | ast.TryStar))
-    return [range(body[0].lineno, (body[-1].end_lineno or 0) + 1) for body in blocks if body]
+@functools.lru_cache(maxsize=256)
+def _finally_lines(code: CodeType) -> set[int | None]:
+    """Return the lines of a function's `finally` blocks. Its file may have changed since its load.
+
+    Python compiles one copy of each such block as an exception handler. The instructions of a
+    handler share one *target*, to which their own errors jump, and the targets of nested blocks
+    lead there too. A bare `except` differs from `finally` by dropping the error at once.
+    """
+    bytecode: Any = dis.Bytecode(code)
+    targets = {at: x.target for x in bytecode.exception_entries for at in range(x.start, x.end)}
+    handlers = {x.offset: y.opname for x, y in pairwise(bytecode) if x.opname == "PUSH_EXC_INFO"}
+    blocks = {targets[at] for at, first in handlers.items() if first != "POP_TOP"}
+    blocks -= {targets[x.offset] for x in bytecode if x.opname in _NOT_IN_FINALLY}
+    # A `try` block lies within whatever encloses its handler, and not within that handler.
+    outer = {at: targets.get(targets[at] if at in handlers else at) for at in targets.values()}
+    while nested := {at for at in outer if outer[at] in blocks} - blocks:
+        blocks |= nested
+    return {x.positions.lineno for x in bytecode if targets.get(x.offset) in blocks}

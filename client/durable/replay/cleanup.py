@@ -94,7 +94,7 @@ class CleanupPoint:
         if (stored := self._table.stored.get(call.name)) is None:
             if self.allows_new(blocking):
                 self._allowed.add(call.name)
-        elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
+        elif is_interrupted(stored) and not has_stored_end(call.name) and is_in_finally():
             call.name = f"{AGAIN}{digest_of(call.name)}"
             self._allowed.add(call.name)
 
@@ -102,15 +102,7 @@ class CleanupPoint:
         """Whether the code on the stack may do what no earlier run has done."""
         # `except Exception` catches the cancellation of a plain function, which must not go on.
         is_unwinding = self.has_begun and (not blocking or sys.exception() is not None)
-        return not self.is_due or is_unwinding or self._is_in_finally()
-
-    def _is_in_finally(self) -> bool:
-        return is_in_finally(
-            lambda function: self._context.warn(
-                f"the source of {function!r} cannot be read, so a `finally` block that it "
-                "was in when it was cancelled does not finish; clean up in a context manager"
-            )
-        )
+        return not self.is_due or is_unwinding or is_in_finally()
 
     def stops(self, calls: Sequence[DurableCall]) -> bool:
         """Whether a call, or the calls of one `first`, must end with the cancellation."""

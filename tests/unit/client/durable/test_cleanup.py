@@ -1,6 +1,7 @@
 """A cancelled durable task resumes to clean up."""
 
 import asyncio
+import runpy
 import threading
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
@@ -238,13 +239,37 @@ async def test_a_wait_in_a_finally_block_outlasts_the_cancellation(cluster, wait
     assert (view.state, view.warnings, effects) == ("cancelled", (), ["render", "destroy"])
 
 
-async def test_a_cleanup_without_source_code_is_warned_of(cluster):
-    async def render() -> None:
-        await current_execution().sleep("wait", DAY)
+ORDER = """\
+# Three lines
+# that a deploy
+# removes.
+async def order() -> None:
+    run = current_execution()
+    try:
+        await run.sleep("wait", DAY)
+        await run.checkpoint("charge", effect, "charge")
+    finally:
+        await run.checkpoint("release", effect, "release")
+        await run.checkpoint("notify", effect, "notify")
+"""
 
-    render.__code__ = render.__code__.replace(co_filename="missing.py")
-    view = await cancelled_after(cluster, 5, task(cleanup_timeout_ms=MINUTES)(render))
-    assert "the source of 'render' cannot be read" in view.warnings[0]
+
+@pytest.mark.parametrize("on_disk", [ORDER.split("\n", 3)[3], None], ids=["edited", "deleted"])
+@pytest.mark.parametrize("cancel_s", [5, DAY.total_seconds() + 15], ids=["waiting", "in finally"])
+async def test_a_cleanup_does_not_depend_on_the_file_of_its_task(
+    cluster, tmp_path, on_disk, cancel_s
+):
+    effect, path = recorder(effects := []), tmp_path / "orders.py"
+
+    async def slow(what: str) -> None:
+        await effect(what, 10)
+
+    path.write_text(ORDER)
+    given = {"current_execution": current_execution, "DAY": DAY, "effect": slow}
+    order = task(cleanup_timeout_ms=MINUTES)(runpy.run_path(str(path), given, "orders")["order"])
+    path.write_text(on_disk) if on_disk else path.unlink()
+    view = await cancelled_after(cluster, cancel_s, order)
+    assert (effects, view.warnings) == (["charge"] * (cancel_s > 5) + ["release", "notify"], ())
 
 
 @pytest.mark.parametrize("cancel_s", [5, 610], ids=["while it sleeps", "while it is suspended"])

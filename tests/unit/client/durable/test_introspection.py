@@ -8,7 +8,7 @@ import pytest
 from support import introspection_checks
 from support.programs import program
 
-NEWER = [pytest.param(f"python3.{minor}", marks=pytest.mark.slow) for minor in (12, 13, 14)]
+NEWER = [pytest.param(f"python3.{minor}", marks=pytest.mark.slow) for minor in (12, 13, 14, 15)]
 
 
 @pytest.mark.parametrize("python", ["this one", *NEWER])
