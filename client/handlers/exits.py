@@ -4,6 +4,9 @@ asyncio lets `SystemExit` and `KeyboardInterrupt` of any task escape from the lo
 catches them in the handler's own task. For the tasks that a handler starts (`gather`, `wait_for`,
 `TaskGroup`), a task factory turns them into an ordinary exception. Other tasks are not affected.
 The factory also records which task started which, for durable tasks.
+
+An application may set a factory of its own at any time, as Sentry does. So a worker's loop keeps
+this one outermost, and its `set_task_factory` and `get_task_factory` refer to the one inside.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ ORIGINS: WeakKeyDictionary[asyncio.Task[Any], TaskOrigin] = WeakKeyDictionary()
 """Of the tasks that handlers have started."""
 FAMILIES: WeakKeyDictionary[asyncio.Task[Any], TaskFamily] = WeakKeyDictionary()
 """The same tasks, by their handler's own task."""
+_OBSERVED: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 class HandlerExited(Exception):
@@ -57,30 +61,41 @@ class HandlerExited(Exception):
 
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
-    """Install the task factory, once per loop. A factory that was there before is still used."""
-    loop.set_task_factory(_TaskFactory(loop.get_task_factory(), is_from_start=True))
+    """Install the task factory, once per loop. The application's factory is still used."""
+    install, installed = loop.set_task_factory, loop.get_task_factory
+
+    def set_task_factory(factory: Any) -> None:
+        install(factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
+
+    def get_task_factory() -> Any:
+        factory = installed()
+        is_hidden = isinstance(factory, _TaskFactory) and not factory.is_eager
+        return factory.previous if is_hidden else factory  # type: ignore[union-attr]
+
+    set_task_factory(installed())
+    vars(loop).update(set_task_factory=set_task_factory, get_task_factory=get_task_factory)
+    _OBSERVED.add(loop)
 
 
 def record_later_tasks(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory in a plain handler's own loop, which may have tasks already."""
-    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
-        loop.set_task_factory(_TaskFactory(factory, is_from_start=False))
+    if not (is_observed(loop) or isinstance(factory := loop.get_task_factory(), _TaskFactory)):
+        loop.set_task_factory(_TaskFactory(factory))
 
 
 def is_observed(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether all tasks and timers of a loop's handlers are recorded."""
-    return isinstance(factory := loop.get_task_factory(), _TaskFactory) and factory.is_from_start
+    return loop in _OBSERVED
 
 
 class _TaskFactory:
-    def __init__(self, previous: Callable[..., Any] | None, is_from_start: bool) -> None:
-        self.is_from_start = is_from_start
-        self._previous = previous
+    def __init__(self, previous: Callable[..., Any] | None) -> None:
+        self.previous, self.is_eager = previous, False
         code = getattr(previous, "__code__", None)
         if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
             # anyio's tasks must not start eagerly. It recognises asyncio's eager factory by these
             # two attributes, and then calls the constructor in the closure instead.
-            lazy = _TaskFactory(None, is_from_start)
+            lazy, self.is_eager = _TaskFactory(None), True
             eager = asyncio.create_eager_task_factory(lambda run, loop, **x: lazy(loop, run, **x))
             self.__code__, self.__closure__ = code, eager.__closure__
 
@@ -102,8 +117,8 @@ class _TaskFactory:
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:
-        if self._previous is not None:
-            return self._previous(loop, coroutine, **options)
+        if self.previous is not None:
+            return self.previous(loop, coroutine, **options)
         if options.get("eager_start") is None:  # uvloop passes it to versions that lack it
             options.pop("eager_start", None)
         return asyncio.Task(coroutine, loop=loop, **options)
@@ -130,7 +145,11 @@ class _Contained(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._coroutine.__await__()  # type: ignore[no-any-return]
+        """The application's factory may await this in a coroutine of its own."""
+        return self  # type: ignore[return-value]
+
+    def __next__(self) -> Any:
+        return self.send(None)
 
     def send(self, value: Any) -> Any:
         return self._step(self._coroutine.send, value)
