@@ -334,8 +334,7 @@ class DurableRun:
 
     def note_timer(self, timer: Any) -> None:
         """Check a timer that the handler is setting."""
-        if (error := self._interruptions.error_if_moved(timer)) and not self._decision.is_made:
-            self._decision.fail(error)
+        self._interruptions.warn_if_moved(timer)
 
     def fire(self, timer: Any, action: Callable[[], object]) -> None:
         """Run the callback of one of the handler's timers."""

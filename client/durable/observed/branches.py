@@ -39,28 +39,17 @@ class HandlerTimer:
 
     Attributes:
         when: Its time on the loop's clock.
-        delay_s: How far ahead that time was when the timer was set.
         name: Its name in every replay, once it has enclosed a durable call.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_args",
-        "_context",
-        "callback",
-        "delay_s",
-        "handle",
-        "name",
-        "task",
-        "when",
-    )
+    __slots__ = ("__weakref__", "_args", "_context", "callback", "handle", "name", "task", "when")
 
     def __init__(
         self, task: asyncio.Task[Any], when: float, callback: Callable[..., object], args: Any
     ) -> None:
         self._context = CURRENT.get()
         self.task = task
-        self.when, self.delay_s = when, when - task.get_loop().time()
+        self.when = when
         self.callback = callback
         self._args = args
         self.handle: asyncio.Handle | None = None

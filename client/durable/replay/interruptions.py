@@ -41,8 +41,6 @@ from timeball.client.messages.internal_records import (
 _NAMES_PER_VALUE = 50
 _REPLAY_S = 5.0
 _CHECK_S = 0.1
-_CLOCK_SLACK_S = 0.5
-"""How long a busy process may take between reading the clock and setting a timer."""
 _LOST_S = 60.0
 """How long a call waits for a timer that is to cancel it, in a run that may be working."""
 _USE_STORED = "Use `async with run.timeout(name, duration):`, which is stored under its name"
@@ -306,25 +304,18 @@ class Interruptions:
             alarm = timer.task.get_loop().call_later(max(left_s, least_s), timer.expire)
             self._alarms.append(alarm)
 
-    def error_if_moved(self, timer: HandlerTimer) -> CheckpointError | None:
-        """Check a new timer that replaces a restored one, beyond the stored calls.
-
-        A limit may begin again, as an idle timeout does. A longer one is refused: its end may be
-        computed from the old one, or from any other time that has started over.
-        """
-        old = [x for x in self._restored if x.callback == timer.callback and x.when != timer.when]
-        if not old:
-            return None
+    def warn_if_moved(self, timer: HandlerTimer) -> None:
+        """Note a new timer. If it replaces a restored one, its end may be computed from the old."""
+        if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
+            return
         owner = type(getattr(timer.callback, "__self__", None)).__name__
         is_replaying = any(not (is_internal(x) or x in self.made) for x in self._delivered)
-        if is_replaying or owner not in ("Timeout", "CancelScope"):
-            return None
-        what = "the deadline of a time limit of asyncio or anyio is moved after a suspension"
-        remedy = f"{_USE_STORED}, with one block for each deadline"
-        if timer.delay_s > old[-1].delay_s + _CLOCK_SLACK_S:
-            return CheckpointError(f"{what}, which has restarted that limit's clock. {remedy}")
-        self._context.warn(f"{what}. It holds only if it counts from the current time. {remedy}")
-        return None
+        if not is_replaying and owner in ("Timeout", "CancelScope"):
+            self._context.warn(
+                "the deadline of a time limit of asyncio or anyio is moved after a suspension. It "
+                f"holds only if it counts from the current time. {_USE_STORED}, with one block for "
+                "each deadline"
+            )
 
     def warn_if_started_over(self, name: str, timers: Iterable[HandlerTimer]) -> None:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""

@@ -9,7 +9,7 @@ import pytest
 
 from support.tasks.replays import HOUR, MINUTE, result_of, started
 from support.tasks.time_limits import expires, stored_limit, timeout
-from timeball.client import InvalidRequest, TaskFailed, current_execution, task
+from timeball.client import InvalidRequest, current_execution, task
 
 
 def signing(form):
@@ -104,12 +104,36 @@ async def extended_scope(before, after):
 
 
 @pytest.mark.parametrize("extended", [extended_timeout, extended_scope])
-async def test_a_deadline_cannot_be_extended_after_a_suspension(extended):
+async def test_a_deadline_that_is_extended_after_a_suspension_has_started_over(extended):
     async def body(run):
-        await extended(lambda: run.sleep("pause", MINUTE), lambda: run.receive("reply"))
+        with pytest.raises(TimeoutError):
+            await extended(lambda: run.sleep("pause", MINUTE), lambda: run.receive("reply"))
 
-    with pytest.raises(TaskFailed, match=r"CheckpointError: .* is moved .*run\.timeout"):
-        await result_of(body)
+    async with started(body) as execution:
+        await execution.result()
+        assert round(execution.elapsed.total_seconds()) == 60 + 300
+        [warning] = (await execution.view()).warnings
+    assert "only if it counts from the current time" in warning
+
+
+@pytest.mark.parametrize(("paid_s", "outcome"), [(3_000, "paid"), (4_000, "expired")])
+async def test_a_message_can_extend_a_deadline(paid_s, outcome):
+    async def body(run):
+        try:
+            async with asyncio.timeout(600) as limit:
+                await run.receive("accepted")
+                limit.reschedule(asyncio.get_running_loop().time() + 3_600)
+                await run.receive("paid")
+        except TimeoutError:
+            return await run.receive("paid") or "expired"
+        return "paid"
+
+    async with started(body) as execution:
+        await execution.cluster.advance(seconds=400)
+        await execution.send("accepted")
+        await execution.cluster.advance(seconds=paid_s)
+        await execution.send("paid")
+        assert await execution.result() == outcome
 
 
 @pytest.mark.parametrize("extended", [extended_timeout, extended_scope])
