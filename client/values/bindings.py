@@ -5,20 +5,27 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from itertools import islice
 from types import FunctionType
 from typing import Any
+from uuid import UUID
 
 from timeball.client.values.hashes import Hashes, exact_hash_of, hash_of
 from timeball.client.values.record_defaults import fields_of_record
 
 _WITHOUT_DATA = frozenset({str, int, float, bool, bytes, type(None), FunctionType})
+_IMMUTABLE = _WITHOUT_DATA - {FunctionType} | {date, datetime, time, timedelta, Decimal, UUID}
+_COLLECTIONS = (list, tuple, set, frozenset)
+_MAX_PARTS, _MAX_DEPTH = 10_000, 32
 _MAX_SHARED_PARTS = 200
-"""Each checkpoint of a task may hash the same shared record twice."""
+"""Each checkpoint of a task may copy the same shared record twice."""
 
 
 class Binding:
@@ -74,10 +81,39 @@ class Binding:
         return data | shared if shared and with_shared() else data
 
 
-def hashes_of_value(value: object) -> Hashes:
-    """Hash the content of a container, or the public fields of a record."""
-    if not isinstance(value, dict) and _is_record(value):
-        value = _public(fields_of_record(value) or {})
+def snapshot_of(value: object) -> object:
+    """Copy the content of a container, or the public fields of a record; None if it is large."""
+    try:
+        if not isinstance(value, dict) and (fields := fields_of_record(value)) is not None:
+            value = _public(fields)
+        return _copy(value, [_MAX_PARTS], 0)
+    except Exception:  # noqa: BLE001 (it is large or cyclic, or the user's class raises)
+        return None
+
+
+def has_changed(value: object, snapshot: object) -> bool:
+    """Whether a value differs from an earlier `snapshot_of` it."""
+    return not _is_equal(snapshot_of(value), snapshot)
+
+
+def _copy(value: Any, budget: list[int], depth: int) -> object:
+    fields = fields_of_record(value)
+    if fields is None and not isinstance(value, _COLLECTIONS):
+        return value if isinstance(value, enum.Enum) else _hashes_of(value)
+    budget[0] -= len(value if fields is None else fields)
+    if budget[0] < 0 or depth > _MAX_DEPTH:
+        raise OverflowError
+    if fields is not None:
+        return {
+            key: x if type(x) in _IMMUTABLE else _copy(x, budget, depth + 1)
+            for key, x in fields.items()
+        }
+    if isinstance(value, set | frozenset):
+        return set(value)
+    return [x if type(x) in _IMMUTABLE else _copy(x, budget, depth + 1) for x in value]
+
+
+def _hashes_of(value: object) -> Hashes:
     return Hashes(hash_of("", [value]), exact_hash_of([value]))
 
 
@@ -113,7 +149,7 @@ def _is_small_record(value: object) -> bool:
         for each in parts:
             if len(parts) > _MAX_SHARED_PARTS:
                 return False
-            is_collection = isinstance(each, list | tuple | set | frozenset)
+            is_collection = isinstance(each, _COLLECTIONS)
             inner = each if is_collection else (fields_of_record(each) or {}).values()
             parts += islice(inner, _MAX_SHARED_PARTS)
         return True
@@ -141,9 +177,9 @@ def _is_alike(one: object, other: object) -> bool:
 
 
 def _hashes_of_attributes(value: object) -> Hashes:
-    return hashes_of_value(_public(getattr(value, "__dict__", {})))
+    return _hashes_of(_public(getattr(value, "__dict__", {})))
 
 
 def _public(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The others hold an object's caches and the like."""
+    """Leave out the private fields, which hold an object's caches and the like."""
     return {name: each for name, each in fields.items() if name[:1] != "_"}

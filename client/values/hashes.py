@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
+from itertools import chain, islice
 from pathlib import PurePath
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -36,6 +37,11 @@ _MAX_DEFAULTS = 64
 _SLICE = 65_536
 _LEFT_OUT = "?"
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
+_AS_NUMBERS = frozenset({int, bool, type(None)})
+_AS_TEXTS = (UUID, Decimal, PurePath)
+_SINGLE = (enum.Enum, str, int, type(None), bytes, bytearray, *_AS_TEXTS)
+_INEXACT = (float, date, time, timedelta)
+_COLLECTIONS = (list, tuple, set, frozenset)
 
 
 class _TooLarge(Exception):
@@ -129,62 +135,97 @@ def exact_hash_of(arguments: Iterable[object]) -> int:
     found: list[str] = []
     for argument in arguments:
         with suppress(Exception):  # it is cyclic, or the user's class raises
-            found += _left_out(argument, [_MAX_PARTS], 0)
+            found += _left_out([argument], [_MAX_PARTS], 0)[0]
     return hash_of(",".join(found), ()) if found else 0
 
 
-def _left_out(value: Any, budget: list[int], depth: int) -> list[str]:
-    """Describe the values that could be sent, in an order that is the same in every process."""
-    if isinstance(value, str):
-        return [value] if _TIME.fullmatch(value) else []
-    if isinstance(value, float | date | time | timedelta):
-        return [str(value)]
-    if value is None or isinstance(value, int | bytes):
-        return []
-    budget[0] -= 1
-    if budget[0] < 0 or depth > _MAX_DEPTH:
-        raise _TooLarge
-    inner = functools.partial(_left_out, budget=budget, depth=depth + 1)
-    if isinstance(value, list | tuple):
-        return [text for each in value for text in inner(each)]
-    if isinstance(value, set | frozenset):
-        return sorted(text for each in value for text in inner(each))
+# The two walks below take all items of a container at once, because a call for each number or
+# string would cost most of the time. A string without a "-" as its fifth character is no time.
+
+
+def _left_out(values: Iterable[Any], budget: list[int], depth: int) -> list[Sequence[str]]:
+    """For each value, describe the parts that could be sent, in the same order in every process."""
+    return [
+        ()
+        if type(x) in _AS_NUMBERS or (type(x) is str and x[4:5] != "-")
+        else [str(x)]
+        if type(x) is float
+        else _left_out_of(x, budget, depth)
+        for x in values
+    ]
+
+
+def _left_out_of(value: Any, budget: list[int], depth: int) -> list[str]:
+    if type(value) is not dict and isinstance(value, (str, int, bytes, *_INEXACT)):
+        if isinstance(value, str):
+            return [value] if _TIME.fullmatch(value) else []
+        return [str(value)] if isinstance(value, _INEXACT) else []
+    _spend(budget, 1, depth)
+    if type(value) is not dict and isinstance(value, _COLLECTIONS):
+        found = [text for texts in _left_out(value, budget, depth + 1) for text in texts]
+        return found if isinstance(value, list | tuple) else sorted(found)
     if (fields := fields_of_record(value)) is not None:
-        return sorted(
-            f"{key if isinstance(key, str | int) else ''}:{text}"
-            for key, each in fields.items()
-            for text in inner((key, each))
-        )
+        parts = _keys_and_values(fields)
+        _spend(budget, len(parts) // 2, depth + 1)
+        return sorted([
+            f"{key if isinstance(key := parts[at - at % 2], str | int) else ''}:{text}"
+            for at, texts in enumerate(_left_out(parts, budget, depth + 2))
+            for text in texts
+        ])  # fmt: skip
     encoded = encode_extension(value)
     return [] if encoded is INSIDE else [repr(encoded)]
 
 
 def _describe_argument(value: object) -> str:
     try:
-        return _describe(value, [_MAX_PARTS], 0)
+        return _describe([value], [_MAX_PARTS], 0)[0]
     except Exception:  # noqa: BLE001 (`_TooLarge`, or an error of the user's class)
         return _LEFT_OUT
 
 
-def _describe(value: Any, budget: list[int], depth: int) -> str:
-    budget[0] -= 1
-    if budget[0] < 0 or depth > _MAX_DEPTH:
+def _describe(values: Sequence[Any], budget: list[int], depth: int) -> list[str]:
+    _spend(budget, len(values), depth)
+    return [
+        f"s{len(x)}:{x}"
+        if type(x) is str and x[4:5] != "-"
+        else str(x)
+        if type(x) in _AS_NUMBERS
+        else _LEFT_OUT
+        if type(x) is float
+        else _describe_one(x, budget, depth)
+        for x in values
+    ]
+
+
+def _describe_one(value: Any, budget: list[int], depth: int) -> str:
+    if type(value) is not dict and isinstance(value, _SINGLE):
+        if isinstance(value, enum.Enum):
+            value = value.value
+        if isinstance(value, _AS_TEXTS):
+            value = str(value)
+        if isinstance(value, str):
+            return _LEFT_OUT if _TIME.fullmatch(value) else f"s{len(value)}:{value}"
+        if value is None or isinstance(value, int):
+            return str(value)
+        if isinstance(value, bytes | bytearray):
+            return hashlib.blake2b(value, digest_size=8).hexdigest()
+    if type(value) is not dict and isinstance(value, _COLLECTIONS):
+        texts = _describe([*islice(value, _MAX_PARTS)], budget, depth + 1)
+        return f"[{','.join(texts if isinstance(value, list | tuple) else sorted(texts))}]"
+    if (fields := fields_of_record(value)) is None:
+        return _LEFT_OUT
+    parts = _keys_and_values(fields)
+    budget[0] -= len(parts) // 2  # each pair counts as a part too
+    texts = _describe(parts, budget, depth + 2)
+    return f"{{{','.join(sorted(map('[{},{}]'.format, texts[::2], texts[1::2])))}}}"
+
+
+def _keys_and_values(fields: Mapping[Any, Any]) -> list[Any]:
+    """A dict with more items than this exceeds any budget."""
+    return [*chain(*islice(fields.items(), _MAX_PARTS))]
+
+
+def _spend(budget: list[int], parts: int, depth: int) -> None:
+    budget[0] -= parts
+    if budget[0] < 0 or (parts and depth > _MAX_DEPTH):
         raise _TooLarge
-    if isinstance(value, enum.Enum):
-        value = value.value
-    if isinstance(value, UUID | Decimal | PurePath):
-        value = str(value)
-    if isinstance(value, str):
-        return _LEFT_OUT if _TIME.fullmatch(value) else f"s{len(value)}:{value}"
-    if value is None or isinstance(value, int):
-        return str(value)
-    if isinstance(value, bytes | bytearray):
-        return hashlib.blake2b(value, digest_size=8).hexdigest()
-    inner = functools.partial(_describe, budget=budget, depth=depth + 1)
-    if isinstance(value, list | tuple):
-        return f"[{','.join(map(inner, value))}]"
-    if isinstance(value, set | frozenset):
-        return f"[{','.join(sorted(map(inner, value)))}]"
-    if (fields := fields_of_record(value)) is not None:
-        return f"{{{','.join(sorted(map(inner, fields.items())))}}}"
-    return _LEFT_OUT

@@ -10,9 +10,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import sys
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, combinations, islice
+from itertools import chain, combinations, islice, repeat
 from typing import Any, NamedTuple, get_origin
 
 import msgspec
@@ -27,6 +27,7 @@ _MAX_COMBINATIONS = 64
 _MAX_CLASSES_PER_SHAPE = 16
 _MAX_PARTS = 20_000
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_COLLECTIONS = (list, tuple, set, frozenset)
 _HINT_KEYS = ("types", "hints")
 _COMPUTED = object()
 """Stands for a default that the user's function computes. Calling it could have side effects."""
@@ -69,17 +70,24 @@ _note_class = functools.lru_cache(maxsize=1_024)(note_records)
 
 def fields_of_record(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a dict, a struct, a dataclass or a model; None for any other value."""
-    if isinstance(value, dict):
+    if type(value) is dict or isinstance(value, dict):
         return value
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.asdict(value)
-    if dataclasses.is_dataclass(type(value)):
-        names = [field.name for field in dataclasses.fields(value)]
-    elif hasattr(type(value), "__pydantic_validator__"):
-        names = list(type(value).model_fields)
+    if (read := _reader_of(type(value))) is None:  # type: ignore[arg-type]
+        return None
+    return read(value)
+
+
+@functools.lru_cache(maxsize=1_024)
+def _reader_of(cls: Any) -> Callable[[Any], dict[str, Any]] | None:
+    if issubclass(cls, msgspec.Struct):
+        return msgspec.structs.asdict
+    if dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    elif hasattr(cls, "__pydantic_validator__"):
+        names = list(cls.model_fields)
     else:
         return None
-    return {name: getattr(value, name) for name in names}
+    return lambda value: dict(zip(names, map(getattr, repeat(value), names), strict=True))
 
 
 def without_defaults(values: Sequence[Any]) -> tuple[list[Any], Omitted]:
@@ -140,11 +148,11 @@ class _Omitter:
     def _copy(self, value: Any) -> Any:
         if type(value) in _SCALARS:
             return value
-        is_collection = isinstance(value, list | tuple | set | frozenset)
+        is_collection = isinstance(value, _COLLECTIONS)
         inner: Any = value if is_collection else fields_of_record(value)
-        if inner is None or len(inner) > self._budget:
+        if inner is None or (size := len(inner)) > self._budget:
             return value
-        self._budget -= len(inner)
+        self._budget -= size
         if not is_collection:
             return self._copy_fields(inner, type(value))
         if hasattr(value, "_field_defaults"):  # a named tuple can only lose its last items
@@ -162,18 +170,20 @@ class _Omitter:
         number = self._records = self._records + 1
         for name, value in fields.items():
             is_chosen = tables and (self._chosen is None or (names, name) in self._chosen)
-            if is_chosen and any(self._is_default(value, x[name]) for x in tables if name in x):
-                self.omitted.setdefault((names, name), []).append((number, value))
+            for table in tables if is_chosen else ():
+                if name in table and (
+                    self._computed
+                    if (default := table[name]) is _COMPUTED
+                    else type(value) is type(default) and (value == default) is True
+                ):
+                    self.omitted.setdefault((names, name), []).append((number, value))
+                    break
             else:
-                copy[self._copy(name)] = self._copy(value)
+                kept = value if type(value) in _SCALARS else self._copy(value)
+                copy[name if type(name) is str else self._copy(name)] = kept
                 if name in _HINT_KEYS and type(value) is list and value:
                     self._with_hints.append((copy, name))
         return copy
-
-    def _is_default(self, value: Any, default: Any) -> bool:
-        if default is _COMPUTED:
-            return self._computed
-        return type(value) is type(default) and (value == default) is True
 
     def _adjusted(self, hint: Any) -> list[Any]:
         """A type hint lists the fields of a model that were not set, and so the new ones too."""

@@ -59,7 +59,7 @@ from timeball.client.messages.internal_records import DEADLINE_MESSAGE, NEXT, SK
 from timeball.client.runtime import django_project
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.transport.flow import encode_request
-from timeball.client.values.bindings import Binding, hashes_of_value, is_part_of
+from timeball.client.values.bindings import Binding, has_changed, is_part_of, snapshot_of
 from timeball.client.values.hashes import (
     exact_hash_of,
     hash_of,
@@ -192,11 +192,11 @@ class ValueCall(DurableCall):
     def _watch_data(self, with_shared: Callable[[], bool]) -> Callable[[object], None]:
         """Return what to call with the function's value. Only that value reaches a replay."""
         data = self.binding.data(with_shared) if self.call_hash else {}
-        before = {name: hashes_of_value(each) for name, each in data.items()}
+        before = {name: snapshot_of(each) for name, each in data.items()}
 
         def warn_of_changes(value: object) -> None:
             for name, each in data.items():
-                if not is_part_of(each, value) and hashes_of_value(each) != before[name]:
+                if not is_part_of(each, value) and has_changed(each, before[name]):
                     current_execution().warn(
                         f"{name} of checkpoint {self.given_name!r} has changed while its function "
                         "ran. A replay skips that function, so its changes are lost at the next "

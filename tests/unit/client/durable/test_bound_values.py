@@ -109,6 +109,23 @@ async def test_a_change_that_a_replay_would_lack_is_warned_of(changed):
     assert warning.startswith(f"{changed} of checkpoint 'step' has changed")
 
 
+@pytest.mark.parametrize("given", [{}, {"currency": "USD"}])
+async def test_setdefault_is_warned_of_only_if_a_replay_lacks_its_key(given):
+    seen = []
+
+    async def charge(payload) -> None:
+        payload.setdefault("currency", "EUR")
+        payload["total"] = payload.pop("total")  # only the order changes
+
+    async def body(run):
+        await run.checkpoint("charge", charge, payload := {"total": 4.5, **given})
+        seen.append(payload.get("currency"))
+        await run.sleep("replay", HOUR)
+
+    warnings = await warnings_of(body)
+    assert (seen, len(warnings)) == ((["USD", "USD"], 0) if given else (["EUR", None], 1))
+
+
 async def test_a_change_that_is_returned_private_unchecked_or_made_by_a_branch_is_no_mistake():
     async def body(run):
         await run.checkpoint("returned", priced, Order())
