@@ -83,6 +83,12 @@ class _PoolFuture(Future[Any]):
             self.work.read_tick = next(TICKS)
         return error
 
+    def _get_snapshot(self) -> Any:
+        """From Python 3.15, asyncio reads the outcome with this method instead of `exception`."""
+        if self.done() and not self.cancelled():
+            self.exception()
+        return super()._get_snapshot()  # type: ignore[misc]
+
     def add_done_callback(self, fn: Callable[[Future[Any]], object]) -> None:
         if getattr(fn, "__module__", None) == asyncio.wrap_future.__module__:
             fn = functools.partial(_copy_outcome_later, fn)

@@ -23,6 +23,7 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.threads import HANDLER_THREADS, observe_threads
 from timeball.client.messages import Instruction, ServedQueue, StoreUser
 from timeball.client.runtime.logs import enable_own_loggers
+from timeball.client.runtime.python_version import warn_if_untested
 from timeball.client.tasks import TaskRoute
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.declarer import Declarer
@@ -270,6 +271,7 @@ class Session:
     async def _work(self) -> None:
         observe_handlers(self.loop)
         observe_threads()
+        warn_if_untested()
         fetchers = list(self.fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]

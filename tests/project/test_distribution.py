@@ -122,7 +122,7 @@ def pins_in(text: str) -> set[tuple[str, str]]:
     return {(canonicalize_name(name), version) for name, version in pins}
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_constraints_pin_every_dependency_on_each_supported_python(python: str) -> None:
     options = ("--extra", "dev", "--constraint", "constraints.txt", "--python-version", python)
     done = run(UV, "pip", "compile", *options, "pyproject.toml", cwd=ROOT)
