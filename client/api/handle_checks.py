@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import dis
-import inspect
 import sys
 from functools import partial
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 from timeball.client.messages import hints
 from timeball.client.runtime.mistakes import is_called_by_user, warn_of_mistake
 
-T = TypeVar("T")
-
 _POLLING_READS = 10
-_MAX_CALL_UNITS = 16
-"""More than a call instruction and its inline caches take."""
 
 
 class _Status:
@@ -85,21 +79,3 @@ def explain_mistakes(*classes: type[Any]) -> None:
         cls.status, cls.state = _Status(getattr(cls, "status", None)), _State(cls.state)
         for name in vars(cls).keys() & {"result", "cancel", "reschedule"}:
             setattr(cls, name, hints.explains_keywords(getattr(cls, name)))
-
-
-def unless_awaited(handle: T, method: str) -> T:
-    """Return a blocking method's handle. Raise TypeError if its caller is about to await it.
-
-    This only improves Python's own error, so a program that ignores it still gets its job. The
-    handle cannot have an `__await__` instead: frameworks await any return value that has one.
-    """
-    caller = sys._getframe(1).f_back
-    if caller is None or not caller.f_code.co_flags & inspect.CO_COROUTINE:
-        return handle
-    call, *rest = caller.f_code.co_code[caller.f_lasti :: 2][:_MAX_CALL_UNITS]
-    if dis.opname[next(filter(None, rest), 0)] == "GET_AWAITABLE":  # 0 is an inline cache
-        text = f"{method}() has already run, and cannot be awaited; write await a{method}(...)"
-        if dis.opname[call] != "CALL_FUNCTION_EX":  # which may be `await f(*map(enqueue, …))`
-            raise TypeError(text)
-        warn_of_mistake(text)
-    return handle

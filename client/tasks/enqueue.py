@@ -6,7 +6,6 @@ from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from timeball.client.api.handle_checks import unless_awaited
 from timeball.client.api.sync_client import run_sync
 from timeball.client.definitions.times import Duration
 from timeball.client.errors import Unavailable
@@ -66,8 +65,7 @@ class EnqueueMethods(Generic[P, R]):
             TimeballError: As for `Client.create`.
         """
         try:
-            handle = _once(self).submit(self._sync_client(), *args, **kwargs)
-            return unless_awaited(handle, "enqueue")
+            return _once(self).submit(self._sync_client(), *args, **kwargs)
         except Unavailable as error:
             drop_frames(error)
             raise
@@ -94,8 +92,7 @@ class EnqueueMethods(Generic[P, R]):
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[SyncTaskJob[R]]: ...
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the calls and the result."""
-        handle = _once(self).submit_many(self._sync_client(), calls)
-        return unless_awaited(handle, "enqueue_many")
+        return _once(self).submit_many(self._sync_client(), calls)
 
     @overload
     async def aenqueue_many(
@@ -159,8 +156,7 @@ class EnqueueMethods(Generic[P, R]):
             Conflict: The job has too many unread messages.
         """
         message = {"message_id": message_id, "value_type": value_type}
-        handle = _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
-        return unless_awaited(handle, "send_or_start")
+        return _send_or_start(_once(self), self._sync_client(), key, args, topic, value, message)
 
     @overload
     async def asend_or_start(
@@ -214,8 +210,7 @@ class EnqueueMethods(Generic[P, R]):
         Raises:
             NotFound: There is no such job, it is no longer retained, or it is another task's.
         """
-        handle = run_sync(find_job(self, job_id, blocking=True))
-        return unless_awaited(handle, "job")
+        return run_sync(find_job(self, job_id, blocking=True))
 
     @overload
     async def ajob(

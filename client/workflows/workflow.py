@@ -12,7 +12,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api import facts
 from timeball.client.api.client import Client
-from timeball.client.api.handle_checks import explain_mistakes, unless_awaited
+from timeball.client.api.handle_checks import explain_mistakes
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
 from timeball.client.api.wait_reasons import REASON_TIMEOUT_MS, known_reason, with_reason
 from timeball.client.definitions.times import Duration
@@ -251,8 +251,7 @@ class Workflow(Generic[T_co]):
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
         client = destination.enqueuing_sync_client(self._connection, self._app)
-        handle = self.submit(client, idempotency_key=idempotency_key)
-        return unless_awaited(handle, "enqueue")
+        return self.submit(client, idempotency_key=idempotency_key)
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
         """Like `enqueue`, for async code. It uses `current_client`."""
@@ -270,10 +269,7 @@ class Workflow(Generic[T_co]):
             ValueError: This workflow has no name.
         """
         client = run_sync(self._find(workflow_id, blocking=True))
-        handle: SyncWorkflowRun[T_co] = SyncWorkflowRun(
-            workflow_id, "created", partial(self.result, client), client
-        )
-        return unless_awaited(handle, "job")
+        return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
 
     async def ajob(self, workflow_id: str, /) -> WorkflowRun[T_co]:
         """Like `job`, for async code."""

@@ -159,17 +159,16 @@ async def test_async_handles_and_workflows_give_the_same_hints(timeball_recordin
             handle.get()
 
 
-async def test_awaited_enqueue_gives_the_spelling_and_loses_no_job(timeball_recording):
-    with pytest.raises(TypeError, match=r"await aenqueue\("):
+async def test_awaited_enqueue_raises_and_loses_no_job(timeball_recording):
+    with pytest.raises(TypeError, match="await"):
         await send.enqueue(to="ann")
-    with pytest.raises(TypeError, match=r"await aenqueue_many\("):
+    with pytest.raises(TypeError, match="await"):
         await send.enqueue_many([("ann",)])
-    with pytest.raises(TypeError, match=r"await aenqueue\("):
+    with pytest.raises(TypeError, match="await"):
         await Workflow(send.step()).enqueue()
     assert len(list(timeball_recording.client().jobs())) == 3
 
 
-@pytest.mark.filterwarnings("ignore::timeball.client.UsageWarning")
 async def test_enqueue_among_the_arguments_of_an_awaited_call_works(timeball_recording):
     async def count(*jobs):
         return len(jobs)
