@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Self
 
 from timeball.client.api.base import Environment, wall_ms
 from timeball.client.api.client import Client
+from timeball.client.api.current import is_in_worker
 from timeball.client.definitions.times import Duration
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
@@ -24,6 +25,7 @@ from timeball.client.middleware import CreateMiddleware
 from timeball.client.runtime import django_project
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
+from timeball.client.testing.flask_rows import FlaskRows
 from timeball.client.testing.frozen_time import FrozenTime
 from timeball.client.testing.lifespan import Lifespan
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
@@ -122,6 +124,7 @@ class VirtualCluster:
         self._has_store = temporary_store
         self._replay_checks = ReplayChecks(check_replays)
         self._transaction_keys = TransactionKeys()
+        self._flask_rows = FlaskRows()
         self._max_freeze_s = patience_s
         self._rng = Random(seed)
         self._changed = asyncio.Event()
@@ -136,6 +139,7 @@ class VirtualCluster:
             raise RuntimeError("this virtual cluster was already started; create a new one")
         if self._frozen is not None:
             self._start_ms = self._frozen.follow(self._start_ms)
+            self._frozen.settle()
         self._time = time = VirtualTime(self._start_ms, self._max_freeze_s)
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(time.release)
@@ -177,7 +181,30 @@ class VirtualCluster:
 
     async def _handle(self, request: Request) -> Response:
         await self._follow_frozen_time()
-        return await self._parts()[1].application.handle(request)
+        is_test = not is_in_worker()
+        if is_test and request.method != "GET":
+            self._settle_frozen_time()
+        response = await self._parts()[1].application.handle(request)
+        if is_test:
+            self._refresh_rows()
+        return response
+
+    def _refresh_rows(self) -> None:
+        self._flask_rows.refresh(self._parts()[1].is_running_jobs)
+
+    def _settle_frozen_time(self) -> None:
+        if self._frozen is not None:
+            self._frozen.settle()
+
+    async def _end_of_advance(self, by: timedelta) -> int:
+        """Return the time at which an advance by this much ends."""
+        if by < timedelta():
+            raise ValueError(f"cannot advance by a negative duration: {by}")
+        to_ms = None
+        if self._frozen is not None:
+            to_ms = self._frozen.take_repeated(self._parts()[0].now_ms, by // _MS)
+        await self._follow_frozen_time()
+        return self.now_ms + by // _MS if to_ms is None else to_ms
 
     async def _follow_frozen_time(self) -> None:
         time, node, _ = self._parts()
@@ -186,8 +213,8 @@ class VirtualCluster:
             to_ms = self._frozen.follow(time.now_ms)
             if to_ms != time.now_ms:
                 step = partial(time.set_wall_clock, to_ms)
-                skips_missed = was_followed != self._frozen.is_followed
-                self._setting_clock = asyncio.create_task(node.set_clock(step, skips_missed))
+                is_switch = was_followed != self._frozen.is_followed
+                self._setting_clock = asyncio.create_task(node.set_clock(step, is_switch))
         if self._setting_clock is not None:
             await asyncio.shield(self._setting_clock)
             self._setting_clock = None
@@ -273,6 +300,7 @@ class VirtualCluster:
         )
 
     def _wrap_handler(self, handler: HandlerSpec, context: ExecutionContext) -> HandlerSpec:
+        self._flask_rows.note_job()
         return self._replay_checks.wrap(self._transaction_keys.wrap(handler, context), context)
 
     @property
@@ -305,6 +333,7 @@ class VirtualCluster:
     @property
     def now(self) -> datetime:
         """The current virtual time, in UTC."""
+        self._settle_frozen_time()
         return _EPOCH + self.now_ms * _MS
 
     @property
@@ -332,10 +361,7 @@ class VirtualCluster:
         length = total_duration(
             by, days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds
         )
-        if length < timedelta():
-            raise ValueError(f"cannot advance by a negative duration: {length}")
-        await self._follow_frozen_time()
-        await self._pass_until(self.now_ms + length // _MS)
+        await self._pass_until(await self._end_of_advance(length))
 
     async def advance_to(self, instant: Instant) -> None:
         """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
@@ -346,13 +372,16 @@ class VirtualCluster:
         await self._pass_until(to_ms)
 
     async def _pass_until(self, to_ms: int) -> None:
-        time = self._parts()[0]
         with self._advancing(to_ms):
-            await time.pass_until(to_ms)
+            await self._parts()[0].pass_until(to_ms)
 
-    def _advancing(self, until_ms: int) -> AbstractContextManager[None]:
+    @contextmanager
+    def _advancing(self, until_ms: int) -> Iterator[None]:
         assert self._dormancy is not None
-        return self._dormancy.advancing(until_ms)
+        self._settle_frozen_time()
+        with self._dormancy.advancing(until_ms):
+            yield
+        self._refresh_rows()
 
     async def run_due(self, *, within: timedelta = DAY) -> timedelta:
         """Run executions until none is due, and return how much virtual time passed.

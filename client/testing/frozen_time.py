@@ -1,6 +1,9 @@
 """Notices when a test sets the time with freezegun or time-machine.
 
 A decorator sets it only after the fixtures have started, so a cluster cannot just read it once.
+
+A test may move the frozen time and then advance the cluster by as much, to keep the two in step.
+That time passes once. Any other advance is added to the move.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from timeball.client.testing.virtual_time import real_s
 
 _DRIFT_MS = 1_000
 """A ticking clock has been set if it differs by more than this from where it should be."""
+_SAME_WITHIN = 0.1
+"""An advance repeats a move if their lengths differ by at most this fraction, as by a margin."""
 
 
 class _Reading(NamedTuple):
@@ -28,6 +33,10 @@ class FrozenTime:
     def __init__(self, *, returns: bool) -> None:
         self._returns = returns
         self._followed: _Reading | None = None
+        self._moved_ms = self._jumped_ms = 0
+        """How far the frozen time has moved since `settle`, and how far the cluster followed it."""
+        self._settled: _Reading | None = None
+        """The time at `settle`, until the cluster has followed it."""
 
     @property
     def is_followed(self) -> bool:
@@ -41,8 +50,34 @@ class FrozenTime:
     def follow(self, now_ms: int) -> int:
         """Like `target_ms`, for a cluster that then takes that time."""
         target_ms = self._target_ms(reading := _read(), now_ms)
-        self._followed = reading
+        move_ms = self._move_ms(reading, now_ms)
+        self._moved_ms += move_ms
+        self._jumped_ms += min(target_ms - now_ms, max(move_ms, 0))  # the rest was settled
+        self._followed, self._settled = reading, None
         return target_ms
+
+    def settle(self) -> None:
+        """Note that the test relies on the moves so far, so that no advance repeats them."""
+        self._moved_ms = self._jumped_ms = 0
+        self._settled = _read()
+
+    def take_repeated(self, now_ms: int, by_ms: int) -> int | None:
+        """Return where an advance ends if it repeats the latest moves, which it then replaces."""
+        reading = _read()
+        moved_ms = self._moved_ms + self._move_ms(reading, now_ms)
+        if reading is None or not by_ms or abs(by_ms - moved_ms) > _SAME_WITHIN * moved_ms:
+            return None
+        self._followed, self._settled = reading, None
+        return now_ms + max(by_ms - self._jumped_ms, 0)
+
+    def _move_ms(self, new: _Reading | None, now_ms: int) -> int:
+        """Return how far the test has moved the frozen time since it was followed or settled."""
+        old = self._settled or self._followed
+        if new is None:
+            return 0
+        if old is None:
+            return new.frozen_ms - now_ms
+        return new.frozen_ms - old.frozen_ms - (new.real_ms - old.real_ms) * new.is_ticking
 
     def _target_ms(self, new: _Reading | None, now_ms: int) -> int:
         old = self._followed

@@ -261,10 +261,8 @@ class RecordingCluster:
         await self._run_until_idle(within, blocking=False)
 
     async def _advance(self, by: timedelta, blocking: bool) -> None:
-        if by < timedelta():
-            raise ValueError(f"cannot advance by a negative duration: {by}")
         node, worker = self._parts()
-        await worker.run_until(node.cluster.now_ms + by // _MS, blocking)
+        await worker.run_until(node.step(node.end_of_advance(by)), blocking)
 
     async def _run_until_idle(self, within: timedelta, blocking: bool) -> None:
         check_within(within)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Coroutine
+from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -147,6 +148,7 @@ class InlineNode:
     async def claim(self) -> Delivery | None:
         """Claim one due execution that there is a function for, and start its attempt."""
         await self.cluster._follow_frozen_time()
+        self.cluster._settle_frozen_time()
         if self._backlog and (delivery := await self._claim(**self._backlog)):
             return delivery
         self._backlog = None
@@ -180,6 +182,10 @@ class InlineNode:
     async def unfinished(self) -> list[Execution]:
         """Return the executions that wait, except for future occurrences of recurring jobs."""
         return [e for e in self._node.open() if e.state is ExecutionState.SCHEDULED]
+
+    async def end_of_advance(self, by: timedelta) -> int:
+        """Return the time at which an advance by this much ends."""
+        return await self.cluster._end_of_advance(by)
 
     async def move_to(self, instant_ms: int) -> None:
         """Advance the clock, unless it is past this time."""

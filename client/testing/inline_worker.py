@@ -53,6 +53,7 @@ from timeball.client.tasks import BatchTask
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
+from timeball.client.testing.flask_rows import FlaskRows
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
 from timeball.client.testing.lifespan import Lifespan
@@ -105,6 +106,7 @@ class InlineWorker:
         self.replay_checks = ReplayChecks(rules.check_replays)
         self.task_loop = TaskLoop()
         self._transaction_keys = TransactionKeys()
+        self._flask_rows = FlaskRows()
         self._node = node
         self._catalog = catalog
         self._rules = rules
@@ -193,6 +195,7 @@ class InlineWorker:
                 await self._call_batch(batch, blocking)
             context = batch.pop(0) if batch else ExecutionContext(delivery)
             runs_left -= 1
+            self._flask_rows.note_job()
             self._running.add(delivery.token)
             try:
                 error, following = await self._attempt(
@@ -218,6 +221,8 @@ class InlineWorker:
                     f"{delivery.task!r}: does a task enqueue itself, or retry without end?"
                 ) from error
             delivery = batch[0].delivery if batch else following or self._next_retry(retrying)
+        if not _depth.get():
+            self._flask_rows.refresh(lambda: False)
         if errors and self._rules.raise_errors:
             for other in errors[1:10]:
                 errors[0].add_note(f"Another task then failed too: {other!r}")

@@ -209,4 +209,8 @@ class SyncVirtualCluster:
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run in the cluster's loop, from any thread."""
         # A handler waits for the test's next call, so that nothing runs between two calls.
-        return self._loop.run(work, may_drive=CURRENT.get(None) is None)
+        is_test = CURRENT.get(None) is None
+        result = self._loop.run(work, may_drive=is_test)
+        if is_test:
+            self._cluster._refresh_rows()  # the loop does not have the caller's Flask context
+        return result

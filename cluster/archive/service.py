@@ -85,7 +85,7 @@ class ArchiveService(Archive):
         self._backlog: list[list[commands.Sample]] = []
         self._aged: tuple[int, float] | None = None
         """The latest time by which records expired, and when that was."""
-        self._created = clock()
+        self._created = self._expires_from = clock()
         self._disk_low = False
         self._degraded_since: float | None = None
         views.observe(replica, ARCHIVE, self.feed)
@@ -194,13 +194,18 @@ class ArchiveService(Archive):
         lag = replica.known_commit_index - replica.applied_index
         return replica.quorum_seen and lag <= (0 if self._aged is None else 100)
 
+    def postpone_expiry(self) -> None:
+        """Keep all records for a whole retention period from now, whatever the wall clock says."""
+        self._aged, self._expires_from = None, self._clock() + self._policy.keep_ms / 1_000
+
     def _expiry_time(self) -> int:
         """Return the time by which records expire; 0 while a queue's limit may be out of date."""
         if not self._is_current() or self.feed.index < self.feed.stored_index:
             return 0
         if not self._state.log_time_ms:  # in a new cluster, ageing would begin in 1970
             return 0
-        now = self._clock()
+        if (now := self._clock()) < self._expires_from:
+            return 0
         before_ms, before = self._aged or (self._state.log_time_ms, self._created)
         now_ms = min(self._wall_clock_ms(), before_ms + int((now - before) * 1_000 * MAX_AGEING))
         self._aged = (now_ms, now)

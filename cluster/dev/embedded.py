@@ -120,6 +120,8 @@ class EmbeddedNode(Node):
         )
         self.group.consensus.add_observer(_ChangeObserver(lambda _: changed()))
         self.liveness = Liveness(self.group.services)
+        self._delayed: dict[Execution, tuple[int, int]] = {}
+        """The delays that a switch into the past found: their tokens, and ends in loop time."""
 
     async def start(self) -> None:
         """Become the leader, without opening any port or file."""
@@ -130,19 +132,24 @@ class EmbeddedNode(Node):
         await self.group.stop()
         self._remove()
 
-    async def set_clock(self, step: Callable[[], None], skips_missed: bool) -> None:
+    async def set_clock(self, step: Callable[[], None], is_switch: bool) -> None:
         """Call `step`, which sets the wall clock, and take the new time without any passing.
 
-        With `skips_missed`, schedules do not catch up with the time in between.
+        With `is_switch`, it is another clock, so the time in between has not passed: schedules do
+        not catch up with it, and finished jobs do not age by it. A delay that began before a switch
+        into the past goes on after the switch back.
         """
         group, log = self.group, self.group.consensus
         group.log_time.suspend()
         while group.commit.pending or log.applied_index < log.commit_index:  # noqa: ASYNC110 (brief)
             await asyncio.sleep(0)
-        schedules = list(self._active_schedules()) if skips_missed else []
+        schedules = list(self._active_schedules()) if is_switch else []
         for job in schedules:
             await group.commit.propose(PauseJob(job))
+        before_ms = self.wall_clock_ms()
         step()
+        if is_switch:
+            self._switched(before_ms)
         if group.log_time.ahead_ms:
             await group.commit.propose(RewindLogTime(self.wall_clock_ms()))
             group.commit.forget_log_time()
@@ -151,6 +158,20 @@ class EmbeddedNode(Node):
         group.log_time.resume(TERM)
         while log.leading_term and not group.serving:  # noqa: ASYNC110 (as above)
             await asyncio.sleep(0)
+
+    def _switched(self, before_ms: int) -> None:
+        now_ms, loop_ms = self.wall_clock_ms(), round(asyncio.get_running_loop().time() * 1_000)
+        state, archive = self.group.state, self.group.archive
+        delayed, self._delayed = self._delayed, {}
+        for each in self._left(lambda each: before_ms < each.due_ms < MAX_INSTANT_MS):
+            if now_ms < before_ms and _is_delayed(each):
+                self._delayed[each] = each.token, loop_ms + each.due_ms - before_ms
+            elif each in delayed and each.token == delayed[each][0]:
+                state.pending.discard(each.due_ms, each)
+                each.due_ms = now_ms + max(delayed[each][1] - loop_ms, 0)
+                state.pending.add(each.due_ms, each)
+        if now_ms > before_ms and archive is not None and state.oldest_finished(1):
+            archive.postpone_expiry()
 
     def _active_schedules(self) -> Iterator[int]:
         after = None
@@ -238,3 +259,9 @@ class EmbeddedNode(Node):
         scheduled = [each for each in scheduled if not each.is_paused]
         leased = self.group.state.leased.values()  # a scheduled workflow counts through its steps
         return [*(each for each in leased if each.job.options.workflow is None), *scheduled]
+
+
+def _is_delayed(execution: Execution) -> bool:
+    """Whether a one-time job is due after a duration, rather than at a timestamp."""
+    job = execution.job
+    return job.recurrence is None and (job.delay_ms != AT_INSTANT or execution.token > 0)

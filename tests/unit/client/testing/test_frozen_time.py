@@ -9,7 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 import pytest
 from freezegun import freeze_time
 
-from timeball.client import App, At, Cron, current_execution, task
+from timeball.client import App, At, Cron, NotFound, current_execution, task
 from timeball.client.testing import ImmediateCluster
 
 DAY = timedelta(days=1)
@@ -139,3 +139,95 @@ async def test_schedule_fires_in_the_frozen_time_of_an_async_test(timeball_clust
     with freeze_time(f"{day} 08:59"):
         await timeball_cluster.advance(minutes=2)
     assert capsys.readouterr().out == f"{day}\n"
+
+
+@pytest.fixture(params=["timeball_recording", "timeball_sync_cluster"])
+def any_cluster(request):
+    return request.getfixturevalue(request.param)
+
+
+def states(*jobs) -> list[str]:
+    return [job.state() for job in jobs]
+
+
+@pytest.mark.timeball(tasks=[nap])
+@pytest.mark.parametrize("how", ["at once", "after a read", "with a margin", "ticking", "first"])
+def test_time_passes_once_if_a_test_moves_both_clocks(any_cluster, freeze, how):
+    today, margin = datetime(2030, 1, 14, tzinfo=UTC), timedelta(minutes=how == "with a margin")
+    with freeze(today, tick=how == "ticking") as clock:
+        jobs = [nap.with_options(delay=days * DAY).enqueue() for days in (2, 3, 5)]
+        began = any_cluster.now
+        for turn in (1, 2):
+            if how == "first":
+                any_cluster.advance(2 * DAY)
+            clock.move_to(datetime.now(UTC) + 2 * DAY)
+            if how == "after a read":
+                assert jobs[-1].state() == "scheduled"
+            if how != "first":
+                any_cluster.advance(2 * DAY + margin)
+            any_cluster.run_due()
+            assert states(*jobs) == turn * ["succeeded"] + (3 - turn) * ["scheduled"]
+        assert timedelta() <= any_cluster.now - began - 4 * DAY - 2 * margin < timedelta(seconds=1)
+
+
+@pytest.mark.timeball(tasks=[nap])
+def test_time_passes_once_if_a_test_freezes_it_ahead_for_an_advance(any_cluster, freeze):
+    jobs = [nap.with_options(delay=days * DAY).enqueue() for days in (1, 3)]
+    with freeze(any_cluster.now + 2 * DAY):
+        any_cluster.advance(2 * DAY)
+    assert states(*jobs) == ["succeeded", "scheduled"]
+
+
+@pytest.mark.timeball(app)
+def test_schedule_misses_no_run_if_a_test_moves_both_clocks(timeball_sync_cluster, freeze, capsys):
+    with freeze(datetime(2030, 1, 14, tzinfo=UTC)) as clock:
+        timeball_sync_cluster.run_due()
+        clock.move_to(datetime(2030, 1, 17, tzinfo=UTC))
+        timeball_sync_cluster.advance(days=3)
+    assert capsys.readouterr().out.split() == ["2030-01-14", "2030-01-15", "2030-01-16"]
+
+
+@pytest.mark.timeball(tasks=[nap])
+@pytest.mark.parametrize("then", ["run_due", "enqueue", "now", "shorter", "longer"])
+def test_advance_adds_to_a_move_that_it_does_not_repeat(any_cluster, freeze, then):
+    today, by = datetime(2030, 1, 14, tzinfo=UTC), {"shorter": DAY / 2, "longer": 2 * DAY}
+    with freeze(today) as clock:
+        any_cluster.run_due()
+        clock.move_to(today + DAY)
+        if then == "run_due":
+            any_cluster.run_due()
+        elif then == "enqueue":
+            nap.with_options(delay=DAY).enqueue()
+        elif then == "now":
+            assert any_cluster.now == today + DAY
+        any_cluster.advance(by.get(then, DAY))
+        assert any_cluster.now == today + DAY + by.get(then, DAY)
+
+
+@pytest.mark.timeball(tasks=[nap])
+@pytest.mark.parametrize("year", [2012, 2050])
+def test_finished_jobs_do_not_age_by_a_freeze_around_run_due(any_cluster, freeze, year):
+    earlier = nap.enqueue()
+    any_cluster.run_due()
+    job = nap.enqueue()
+    with freeze(datetime(year, 1, 14, tzinfo=UTC)):
+        any_cluster.run_due()
+    assert [earlier.result(), job.result()] == [None, None]
+    any_cluster.advance(days=6)
+    assert states(earlier, job) == 2 * ["succeeded"]
+    any_cluster.advance(days=3)
+    nap.enqueue()  # a write drops what has expired
+    with pytest.raises(NotFound):
+        job.state()
+
+
+@pytest.mark.timeball(tasks=[nap])
+def test_delay_goes_on_after_a_freeze_in_the_past(timeball_recording, freeze):
+    job = nap.with_options(delay=timedelta(hours=3)).enqueue()
+    timeball_recording.advance(hours=1)
+    with freeze(datetime(2012, 1, 14, tzinfo=UTC)):
+        timeball_recording.advance(hours=1)
+    timeball_recording.advance(minutes=59)
+    assert job.state() == "scheduled"
+    timeball_recording.advance(minutes=1)
+    assert job.state() == "succeeded"
