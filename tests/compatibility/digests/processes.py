@@ -11,15 +11,26 @@ from pathlib import Path
 from compatibility import facts
 
 TESTS = Path(__file__).parents[2]
-COMMITS = {"0.13.0": "7331d8cb", "0.14.0": "42040259", "0.15.0": "5a1f447e", "0.16.0": "f7028c4b"}
+COMMITS = {
+    "0.13.0": "7331d8cb",
+    "0.14.0": "42040259",
+    "0.15.0": "5a1f447e",
+    "0.16.0": "f7028c4b",
+    "0.19.4": "a76fe51a",
+}
+
+
+def copy_from_git(release: str, directory: Path, *paths: str) -> None:
+    """Copy these paths of a release, or of any commit, into a directory."""
+    command = ["git", "archive", COMMITS.get(release, release), *paths]
+    archive = subprocess.check_output(command, cwd=TESTS.parent)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
 
 
 def extract(release: str, directory: Path) -> Path:
     """Copy a release, or any commit, from git. Return the directory to import it from."""
     (package := directory / "timeball").mkdir(parents=True)
-    command = ["git", "archive", COMMITS.get(release, release), "client", "cluster", "wheel"]
-    archive = subprocess.check_output(command, cwd=TESTS.parent)
-    subprocess.run(["tar", "-x", "-C", package], input=archive, check=True)
+    copy_from_git(release, package, "client", "cluster", "wheel")
     shutil.copytree(package / "client/toplevel", package, dirs_exist_ok=True)
     return directory
 
