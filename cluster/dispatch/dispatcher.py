@@ -15,7 +15,7 @@ from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
 from timeball.cluster.dispatch.leases.buffering import is_recalled
-from timeball.cluster.dispatch.leases.tracker import HELD, Lease
+from timeball.cluster.dispatch.leases.tracker import HELD, Lease, RestartExtension
 from timeball.cluster.dispatch.rosters import Rosters
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.usable_slots import SlotCount
@@ -69,6 +69,8 @@ class Dispatcher:
         self._scheduler: Scheduler | None = None
         self._workflows: WorkflowDriver | None = None
         self._roster_changes = 0
+        self._takes_claims = True
+        self.restart_extension = RestartExtension()
         self.term: int | None = None
         """The term served; None while this node dispatches nothing."""
         commit.add_source(self._source)
@@ -83,6 +85,7 @@ class Dispatcher:
         self.stop()
         self.term, self._roster_changes = term, self._state.roster_changes
         self._scheduler = Scheduler(self._context, self._wall_clock_ms)
+        self._scheduler.leases.extension = self.restart_extension
         self._scheduler.start()
         self._workflows = WorkflowDriver(self._context)
         self._scheduler.limits.gates.request_entry = self._workflows.request_entry
@@ -96,6 +99,16 @@ class Dispatcher:
         if self._workflows is not None:
             self._workflows.close()
             self._workflows = None
+
+    def end_claims(self) -> None:
+        """End the waiting claims and refuse further ones, because the node is about to stop."""
+        self._takes_claims = False
+        if self._scheduler is not None:
+            self._scheduler.claims.renew(lambda _: True)
+
+    def has_lease_ending_before(self, monotonic_ms: int) -> bool:
+        """Whether a lease needs a heartbeat to last until this time."""
+        return self._scheduler is not None and self._scheduler.leases.any_ends_before(monotonic_ms)
 
     def applied(self, applied: ApplyResult) -> None:
         """Process an applied entry. Does nothing unless this node is dispatching."""
@@ -123,6 +136,8 @@ class Dispatcher:
         (retry with the same request id). Abandoning it at any time leaves no lease behind.
         """
         scheduler = self._serving()
+        if not self._takes_claims:
+            raise NotServing("this node is stopping")
         queue, offered, tasks = request.queue, request.offered, request.tasks
         presence = scheduler.workers.heard(request.worker, queue, request.wait_ms)
         presence.claimed_ms = presence.seen_ms

@@ -45,12 +45,13 @@ from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.members import Members
-from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
 from timeball.cluster.runtime.resources import MemoryPlan
-from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.search.pending import PendingIndex
+from timeball.cluster.server.planned_restart import PlannedRestart
 from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -195,6 +196,15 @@ class RaftGroup(StateObserver):
             instruments=metrics.dispatch,
             failed=self._dispatch_failed,
         )
+        self._restart = None
+        if member is None:
+            self._restart = PlannedRestart(
+                self.dispatcher,
+                disk or RealDisk(),
+                settings.data_dir(name),
+                guarded_clock.now_ms,
+                timers or LoopTimers(),
+            )
         self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
         # Observes after the group commit does, so that it can propose when it becomes the leader.
         observe(failures.DISPATCH, self)
@@ -273,8 +283,15 @@ class RaftGroup(StateObserver):
     async def start(self) -> None:
         """Load the data directory, join the cluster and open the archive."""
         await self.consensus.start()
+        if self._restart is not None:
+            self._restart.load()
         if self.archive is not None:
             await self.archive.start()
+
+    async def prepare_for_restart(self) -> None:
+        """Let the running jobs outlast a short stop, if no other member can take over."""
+        if self._restart is not None and self.serving and len(self.consensus.members.voters) == 1:
+            await self._restart.extend_leases()
 
     async def stop(self) -> None:
         """Leave the cluster and close the archive. Safe to call twice."""

@@ -1,7 +1,8 @@
 """One server process: its HTTP listener, its monitoring and its Raft group.
 
 start  bind both addresses, load the data directory, join the cluster
-stop   stop accepting connections, hand over leadership, finish open requests, exit
+stop   stop accepting connections, hand over leadership, finish open requests, exit; the only
+       node first extends the leases (see `planned_restart`)
 halt   consensus has stopped itself: log the reason and exit
 
 A node that is removed from its cluster stops in the same way, with an exit code of its own.
@@ -291,6 +292,7 @@ class Node:
 
     async def _leave(self) -> None:
         _log.info("node %s is stopping", self.me.name)
+        await self.group.prepare_for_restart()
         self.group.stopping = True
         await self.http.stop_accepting()
         self.group.end_waits()

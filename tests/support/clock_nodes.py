@@ -60,7 +60,7 @@ class Nodes(Cluster):
             if name in self.levels:
                 node.group.consensus._level = node.group.state.supported_level = self.levels[name]
             member.consensus, member.machine = node.group.consensus, node.group.state
-            await member.consensus.start()
+            await node.group.start()
             member.up = True
         return self
 

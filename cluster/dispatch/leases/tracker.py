@@ -41,7 +41,7 @@ _NO_INSTRUCTION: Final[tuple[None, int]] = (None, 0)
 class Lease:
     """One execution leased to a worker under a fencing token.
 
-    Only `LeaseTracker` modifies it, and the fields that describe the grant never change. Times are
+    Only this module modifies it, and the fields that describe the grant never change. Times are
     milliseconds on the monotonic clock.
     """
 
@@ -115,6 +115,33 @@ class Lease:
         return (self.execution.job.id, self.execution.nominal_ms, self.token)
 
 
+class RestartExtension:
+    """Leases that last until `until_ms` without a heartbeat, so that the only node can restart.
+
+    Their workers may rely on that time, so no later heartbeat or term shortens it.
+    """
+
+    def __init__(self) -> None:
+        self.until_ms = 0
+        self.tokens: set[int] | None = set()
+        """None stands for all leases."""
+        self.is_offered = False
+        """Whether a heartbeat adds its lease."""
+
+    def apply(self, lease: Lease) -> None:
+        """Move the deadline of a lease that has the extension."""
+        if self.tokens is None or lease.token in self.tokens:
+            lease.deadline_ms = max(lease.deadline_ms, self.until_ms)
+
+    def on_heartbeat(self, lease: Lease) -> None:
+        """Add a lease if the extension is offered, and apply it up to the attempt's timeout."""
+        if self.is_offered and self.tokens is not None:
+            self.tokens.add(lease.token)
+        self.apply(lease)
+        if lease.limit_ms is not None:
+            lease.deadline_ms = min(lease.deadline_ms, lease.limit_ms)
+
+
 class _DeadlineGroup:
     """The leases to check at one time, in arrival order. None marks a removed lease."""
 
@@ -135,6 +162,8 @@ class LeaseTracker:
         self._instruments = context.instruments
         self._last_inherited_token = max(context.state.leased, default=0)
         """Leases up to this token were granted by earlier leaders, whose responses are unknown."""
+        self.extension = RestartExtension()
+        """The dispatcher replaces it with one that outlasts the term."""
         self._live: dict[Execution, Lease] = {}
         self._groups: dict[int, _DeadlineGroup] = {}
         """Leases by the time at which to check them."""
@@ -204,6 +233,8 @@ class LeaseTracker:
             execution, token, execution.attempts_used, lease_ms, limit_ms, deadline_ms
         )
         lease.awaits_start = awaits_start
+        if self.extension.until_ms > deadline_ms:
+            self.extension.apply(lease)
         self._schedule_check(lease)
         return lease
 
@@ -251,6 +282,8 @@ class LeaseTracker:
         if reports_timeout:
             lease.limit_ms, lease.awaits_start = None, False
         lease.extend(now_ms)
+        if self.extension.until_ms > lease.deadline_ms:
+            self.extension.on_heartbeat(lease)
         starts = not (buffered and is_unstarted_reservation(execution))
         if starts and execution.state is ExecutionState.LEASED and not lease.start_proposed:
             lease.start_proposed = True
@@ -329,6 +362,10 @@ class LeaseTracker:
         if expired:
             self._instruments.count_leases("expired", expired)
         return looked >= limit
+
+    def any_ends_before(self, at_ms: int) -> bool:
+        """Whether the deadline of a live lease is earlier than this."""
+        return any(lease.deadline_ms < at_ms for lease in self._live.values())
 
     def next_expiry_ms(self) -> int | None:
         """When to call `advance` next."""

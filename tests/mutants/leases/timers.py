@@ -8,6 +8,7 @@ KILLED = "test_the_unstarted_jobs_of_a_killed_worker_all_run"
 FAILOVER = "test_reserved_lease_survives_a_snapshot_and_a_leader_change"
 OUTLASTS = "test_a_timed_out_attempt_keeps_its_lease_until_its_thread_ends"
 STATE = "cluster/state/apply/leases.py"
+CUT_OFF = "test_a_worker_that_is_cut_off_after_a_restart_stops_before_another_begins"
 
 RULES = (
     Mutant(
@@ -115,5 +116,21 @@ RULES = (
         "timeout_ms = timeout_of(execution)",
         "timeout_ms = execution.job.timeout_ms",
         ["test_active_lease_keeps_its_timeout_after_a_job_update"],
+    ),
+    Mutant(
+        "a-restart-forgets-its-extension",
+        "A lease that was extended for a restart keeps that time in the next process.",
+        f"{LEASES}::LeaseTracker.hold",
+        "if self.extension.until_ms > deadline_ms:",
+        "if False:",
+        [CUT_OFF],
+    ),
+    Mutant(
+        "an-extension-is-offered-before-it-is-stored",
+        "No worker gets an extension that the node's next process may not know.",
+        "cluster/server/planned_restart.py::PlannedRestart.extend_leases",
+        " or not self._save(until_ms, None)",
+        "",
+        [CUT_OFF],
     ),
 )

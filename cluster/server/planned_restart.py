@@ -1,0 +1,107 @@
+"""Keeps the running jobs of a cluster's only node alive while that node is restarted.
+
+A worker interrupts a job whose lease it could not extend, because another worker may then get the
+job. So before the only node stops, it grants no more claims, and answers one more heartbeat of each
+lease with an extension that outlasts a restart. Its next process must not end those leases sooner,
+so the extension is stored in the data directory:
+
+    before any heartbeat gets it    for all leases, in case the node dies now
+    after the last one              for those that got it, so a dead worker's leases end as usual
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.runtime.timers import Timers
+
+_log = logging.getLogger(__name__)
+
+EXTENSION_MS = 25_000
+"""From the request to stop: the wait for heartbeats, 15 s of downtime, and the workers' retries."""
+HEARTBEAT_WAIT_MS = 4_000
+"""A worker with the default lease sends a heartbeat every 3.3 s."""
+_POLL_S = 0.1
+_FILE = "lease-extension"
+
+
+class _Stored(msgspec.Struct):
+    """A `RestartExtension`, with its end on the wall clock."""
+
+    until_ms: int
+    tokens: set[int] | None
+
+
+class PlannedRestart:
+    """Offers the dispatcher's `RestartExtension`, and carries it to the node's next process."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        disk: Disk,
+        directory: Path,
+        wall_clock_ms: Callable[[], int],
+        timers: Timers,
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._extension = dispatcher.restart_extension
+        self._disk = disk
+        self._path = directory / _FILE
+        self._wall_clock_ms = wall_clock_ms
+        self._now_ms = timers.monotonic_ms
+
+    def load(self) -> None:
+        """Honour the extension of an earlier process. Call it before dispatch starts."""
+        try:
+            with closing(self._disk.open(self._path)) as file:
+                stored = msgspec.msgpack.decode(file.read(0, file.size()), type=_Stored)
+        except FileNotFoundError:
+            return
+        except (OSError, msgspec.DecodeError) as error:
+            _log.warning("cannot read %s, so all leases are extended: %s", self._path, error)
+            stored = _Stored(self._wall_clock_ms() + EXTENSION_MS, None)
+        left_ms = min(stored.until_ms - self._wall_clock_ms(), EXTENSION_MS)
+        if left_ms > 0:
+            self._extension.until_ms = self._now_ms() + left_ms + 2  # both clocks round down
+            self._extension.tokens = stored.tokens
+
+    async def extend_leases(self) -> None:
+        """End the claims, and wait until the workers have the extension or seem to be gone."""
+        dispatcher, extension, now_ms = self._dispatcher, self._extension, self._now_ms()
+        until_ms = now_ms + EXTENSION_MS
+        dispatcher.end_claims()
+        if not dispatcher.has_lease_ending_before(until_ms) or not self._save(until_ms, None):
+            return
+        _log.info("extending the leases of running jobs, for a restart")
+        if extension.until_ms <= now_ms:  # else the tokens of an earlier one still count
+            extension.tokens = set()
+        extension.until_ms, extension.is_offered = until_ms, True
+        while (  # noqa: ASYNC110 (so that heartbeats pay nothing for it)
+            dispatcher.has_lease_ending_before(until_ms)
+            and self._now_ms() < now_ms + HEARTBEAT_WAIT_MS
+        ):
+            await asyncio.sleep(_POLL_S)
+        extension.is_offered = False
+        self._save(until_ms, extension.tokens)
+
+    def _save(self, until_ms: int, tokens: set[int] | None) -> bool:
+        stored = _Stored(self._wall_clock_ms() + until_ms - self._now_ms(), tokens)
+        fresh = self._path.with_suffix(".tmp")
+        try:
+            with closing(self._disk.create(fresh)) as file:
+                file.append(msgspec.msgpack.encode(stored))
+                file.sync()
+            self._disk.replace(fresh, self._path)
+            self._disk.sync_directory(self._path.parent)
+        except OSError as error:
+            _log.warning("cannot store the extension of leases for a restart: %s", error)
+            return False
+        return True
