@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
+from typing import TypeVar
 
 from timeball.client import messages
 from timeball.client.api import facts
-from timeball.client.api.base import BaseClient, job_id_of, segment
-from timeball.client.errors import InvalidRequest
+from timeball.client.api.base import BaseClient, job_id_of, read_call, segment
+from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import OLDEST, Consistency
+from timeball.client.messages.cluster import NO_LEADER_TITLE
 from timeball.client.transport.flow import HttpCall, Repeat, encode_request
+from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.sse import follow_events
+
+T = TypeVar("T")
+
+_OTHER_NODE_MS = 3_000
+"""How long each other node gets. It may wait 2 s for a peer's status itself."""
 
 
 class ClusterCalls(BaseClient):
@@ -73,19 +81,43 @@ class ClusterCalls(BaseClient):
     async def cluster(
         self, *, digest: bool = False, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ClusterView:
-        """Return the cluster's state as one node sees it. `digest` adds a hash of that state."""
+        """Return the cluster's state as one node sees it. `digest` adds a hash of that state.
+
+        If that node has no leader, the client's other nodes are asked, in case it is cut off.
+        """
         query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
-        return await self._get("/v1/cluster", messages.ClusterView, **query)
+        return await self._status(read_call("/v1/cluster", messages.ClusterView, query), _is_led)
 
     @facts.reads()
     async def node_statuses(self) -> messages.NodeStatusList:
         """Return every node's own status, including its version and free disk space."""
-        return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
+        return await self._status(
+            read_call("/v1/cluster/nodes", messages.NodeStatusList, {}),
+            lambda found: any(each.view is not None and _is_led(each.view) for each in found.nodes),
+        )
 
     @facts.reads()
     async def findings(self) -> messages.FindingList:
         """Return what needs attention. It needs no quorum, so it may then be out of date."""
-        return await self._get("/v1/attention", messages.FindingList)
+        return await self._status(
+            read_call("/v1/attention", messages.FindingList, {}),
+            lambda found: all(each.title != NO_LEADER_TITLE for each in found.findings),
+        )
+
+    async def _status(self, call: HttpCall[T], has_leader: Callable[[T], bool]) -> T:
+        """Return the response of a node that has a leader, and prefer it; or else the first."""
+        first = await self._call(call)
+        nodes = self._policy.nodes
+        for url in [] if has_leader(first) else [x for x in nodes.urls if x != nodes.preferred]:
+            try:  # an attempt gets half of the time
+                other = await self._call(call._replace(node=url, once=True), 2 * _OTHER_NODE_MS)
+            except TimeballError as error:
+                raise_if_injected(error)
+                continue
+            if has_leader(other):
+                nodes.answered(url)
+                return other
+        return first
 
     @facts.reads()
     async def replacement(self, node: str) -> messages.Replacement:
@@ -179,3 +211,9 @@ class ClusterCalls(BaseClient):
         """
         call = HttpCall("POST", "/v1/cluster/snapshot", messages.SnapshotBegun, writes=False)
         return await self._call(call)
+
+
+def _is_led(view: messages.ClusterView) -> bool:
+    """A node that has just been cut off may still name a leader."""
+    voters = [node for node in view.nodes if node.votes]
+    return view.leader is not None and 2 * sum(node.connected for node in voters) > len(voters)

@@ -23,6 +23,8 @@ from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryS
 
 T = TypeVar("T")
 
+_BRIEF_MS = 2_000
+
 
 class CliContext(NamedTuple):
     """The cluster to call and the output format, as given on the command line."""
@@ -30,6 +32,11 @@ class CliContext(NamedTuple):
     connection: ConnectionSettings
     timeout_ms: int
     as_json: bool
+
+    @property
+    def brief(self) -> CliContext:
+        """The context for a lookup that the command can do without."""
+        return self._replace(timeout_ms=min(self.timeout_ms, _BRIEF_MS))
 
     def call(self, request: Callable[[Client], Awaitable[T]]) -> T:
         """Run `request` with a client. An API error ends the command with exit code 1."""

@@ -29,7 +29,7 @@ def problems(view: ClusterView) -> list[str]:
     """Return one sentence for each reason why the cluster is degraded; none if it is healthy."""
     found: list[str] = []
     if view.leader is None:
-        found.append("there is no leader, so no jobs are accepted or delivered")
+        found.append(f"there is no leader that node {view.node} can reach, so it serves no jobs")
     voters = [node for node in view.nodes if node.votes]
     reachable, needed = sum(node.connected for node in voters), len(voters) // 2 + 1
     if reachable < needed:

@@ -152,6 +152,10 @@ class ArchiveView(Answer, frozen=True, kw_only=True):
     """Some executions that finished before this time are missing for good."""
 
 
+NO_LEADER_TITLE = "The cluster has no leader"
+"""The title of that finding in every release. A client then asks its other nodes."""
+
+
 class NodeProblem(Answer, frozen=True):
     """A condition of one node that needs an operator."""
 

@@ -113,6 +113,8 @@ class HttpCall(NamedTuple, Generic[T]):
     """Whether it is too expensive to retry."""
     waits_for_room: bool = True
     """Whether it is retried when the cluster is full."""
+    node: str = ""
+    """The URL of the only node to ask, if it is not any node."""
 
 
 class Send(NamedTuple):
@@ -224,7 +226,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     limits.
     """
     now_ms = policy.now_ms()
-    if (breaker := None if call.lane is Lane.LEASES else policy.breaker) is not None:
+    if (breaker := None if call.lane is Lane.LEASES or call.node else policy.breaker) is not None:
         if breaker.cause:
             yield from probing(policy, breaker, timeout_ms)
         timeout_ms = min(timeout_ms, breaker.wait_ms)
@@ -232,7 +234,7 @@ def flow(call: HttpCall[T], policy: Policy, timeout_ms: int, attempt_timeout_ms:
     deadline_ms = now_ms + call.wait_ms + timeout_ms
     attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
     lane = Lane.POLLS if call.wait_ms else call.lane
-    nodes = policy.nodes
+    nodes = Nodes([call.node]) if call.node else policy.nodes
     only_url = len(nodes.urls) == 1
     of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
     direct = of_worker or (call.writes and lane is Lane.CALLS)

@@ -73,6 +73,7 @@ class Process(ConfigSection, frozen=True):
     log_level: LogLevel = "info"
     commit_spacing_ms: Annotated[int, Meta(ge=0, le=1_000)] = 7
     commit_entry_items: Annotated[int, Meta(ge=250, le=4_096)] = 1_000
+    election_timeout_ms: Annotated[int, Meta(ge=400, le=3_000)] = 400
     min_free_mib: Annotated[int, Meta(ge=1, le=1_000_000)] = 256
     memory_mib: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     connections_per_peer: Annotated[int, Meta(ge=1, le=10_000)] = 4_000

@@ -9,6 +9,10 @@ MAX_ENTRY_WEIGHT = 4096
 
 MIN_SECRET_BYTES = 16
 
+ELECTION_MIN_S = 0.4
+MAX_PING_INTERVAL_S = 0.75
+"""It does not grow with `idle_timeout_s`, because a peer may have a shorter one."""
+
 
 def _require(condition: bool, message: str) -> None:
     if not condition:
@@ -16,7 +20,7 @@ def _require(condition: bool, message: str) -> None:
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Equal on all members of a cluster; the defaults suit a local network."""
+    """Equal on all members, except as in `with_election_timeout`. The defaults suit a LAN."""
 
     cluster: str = "timeball"
     """Peers of another cluster are refused, and so is another cluster's data directory."""
@@ -28,7 +32,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     heartbeat_s: float = 0.06
-    election_min_s: float = 0.4
+    election_min_s: float = ELECTION_MIN_S
     election_max_s: float = 0.8
     """A follower starts an election after a random silence between these two."""
 
@@ -155,6 +159,26 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     redial_max_s: float = 0.5
     idle_timeout_s: float = 3.0
     """A connection that is silent for this long is closed. Pings keep live connections open."""
+
+    def with_election_timeout(self, timeout_s: float) -> RaftSettings:
+        """Stretch every wait for a peer by the ratio of `timeout_s` to the default.
+
+        Members may differ in this. No safety rule depends on these times, and heartbeats and pings
+        keep their intervals, so a patient member never looks silent to an impatient one.
+        """
+        factor = timeout_s / ELECTION_MIN_S
+        extra_s = (factor - 1) * self.election_max_s
+        return msgspec.structs.replace(
+            self,
+            election_min_s=factor * self.election_min_s,
+            election_max_s=self.election_max_s + extra_s,
+            broken_link_min_s=factor * self.broken_link_min_s,
+            broken_link_max_s=factor * self.broken_link_max_s,
+            transfer_timeout_s=factor * self.transfer_timeout_s,
+            leader_fallback_s=self.leader_fallback_s + extra_s,
+            handshake_timeout_s=self.handshake_timeout_s + extra_s,
+            idle_timeout_s=self.idle_timeout_s + extra_s,
+        )
 
     def validate(self) -> None:
         """Check the fields and the relations between them. Raises ValueError."""

@@ -38,6 +38,8 @@ class Stats(msgspec.Struct):
 
     elections: int = 0
     """Elections in which this node was a candidate."""
+    unplanned_elections: int = 0
+    """Elections that this node ran or voted in, except handovers and the cluster's first."""
     leaderships: int = 0
     entries_applied: int = 0
     read_rounds: int = 0

@@ -30,6 +30,7 @@ from timeball.cluster.derived.event_log import EventLog
 from timeball.cluster.derived.failures import StateObserver
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, may_wait
+from timeball.cluster.health.elections import ElectionMonitor
 from timeball.cluster.health.node_health import storage_problems, view_problems
 from timeball.cluster.health.roster import Roster
 from timeball.cluster.maintenance.log_time import LogTime
@@ -116,17 +117,16 @@ class RaftGroup(StateObserver):
             self.consensus = member(self.state)
         else:
             own = settings.node(name).raft_bind
+            raft = raft or RaftSettings(
+                cluster=settings.name, min_free_bytes=settings.process.min_free_mib * 1024 * 1024
+            )
             self.consensus = Consensus(
                 name,
                 settings.members(),
                 settings.data_dir(name),
                 settings.secret,
                 self.state,
-                raft
-                or RaftSettings(
-                    cluster=settings.name,
-                    min_free_bytes=settings.process.min_free_mib * 1024 * 1024,
-                ),
+                raft.with_election_timeout(settings.process.election_timeout_ms / 1000),
                 clock=clock,
                 rng=rng,
                 listen=(own.host, own.port),
@@ -243,6 +243,7 @@ class RaftGroup(StateObserver):
         self.roster.health.sources += [
             partial(storage_problems, self.consensus, self.services.archive),
             partial(view_problems, views),
+            ElectionMonitor(self.consensus, clock, settings.process.election_timeout_ms).problems,
         ]
         self._bulk = BulkRunner(self.services, self.archive)
         self._notifier = Notifier(self.services)

@@ -20,7 +20,6 @@ from timeball.client.cli.options import flag, option
 from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
 from timeball.client.runtime.logs import printable
 
-COUNTS_TIMEOUT_MS = 2_000
 MAX_QUEUES = 100_000
 
 
@@ -33,6 +32,8 @@ _BAR_STEPS = 1_000
 @with_reading_client
 def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the status of the cluster's nodes and queues, as seen by the responding node.
+
+    If that node has no leader, the other URLs are asked, in case it is only cut off.
 
     Exits with 3 if the cluster is degraded, and prints the reasons on standard error: there is no
     leader or quorum, a node is unreachable, not a voter or not yet restarted after a move, a
@@ -60,9 +61,8 @@ def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
-    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
-    counts = _leader_counts(brief, view, read_options)
-    cli.show(view, lambda _: _text(_with_progress(brief, view), counts))
+    counts = _leader_counts(cli.brief, view, read_options)
+    cli.show(view, lambda _: _text(_with_progress(cli.brief, view), counts))
     full = [  # a follower's own view does not know them
         f"queue {queue.name} is full. {reason.advice}"
         for queue in counts.values()

@@ -16,6 +16,7 @@ from typing import Any, Literal, get_args
 from timeball.client import messages
 from timeball.client.errors import Unavailable
 from timeball.client.messages import ClusterView, Finding, FindingList, Severity
+from timeball.client.messages.cluster import NO_LEADER_TITLE
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.consistency import wait_until_fresh
@@ -52,6 +53,7 @@ _PROBLEM_TITLES = {
     "derived_view": "A derived view of node {} has failed",
     "disk_full": "The disk of node {} is full",
     "disk_low": "Node {} is low on disk space",
+    "elections": "Elections keep repeating",
     "http_address": "The HTTP address of node {} does not work",
     "overload": "Node {} is falling behind",
     "signing_keys": "Node {} cannot load the keys for single sign-on",
@@ -197,7 +199,9 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
             f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
             f" and an election needs {len(voters) // 2 + 1}."
         )
-        yield _of_cluster("critical", "The cluster has no leader", detail)
+        if 2 * sum(node.name not in views and not node.connected for node in voters) > len(voters):
+            detail += " If it is only cut off, the other nodes carry on: ask one of them."
+        yield _of_cluster("critical", NO_LEADER_TITLE, detail)
     problems = {each.name: each.problem or "" for each in statuses.nodes if each.view is None}
     for node in best.nodes:
         if not node.votes:  # the cluster does not depend on it

@@ -96,10 +96,15 @@ class Candidacy:
         """Raise the term and request votes. The node's own vote is durable before any is sent."""
         engine = self._engine
         engine.become_candidate()
+        self._note_election(transfer=self._transfer)
         engine.timer.reset(engine.clock())
         self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=False)
         self._count()
         self._ask()
+
+    def _note_election(self, *, transfer: bool) -> None:
+        if not transfer and self._engine.term > 1:
+            self._engine.stats.unplanned_elections += 1
 
     def _count(self) -> None:
         ballot = self._ballot
@@ -139,6 +144,8 @@ class Candidacy:
                 engine.send(peer, VoteReply(engine.term, granted=False))
                 return False
             engine.step_down(message.term)
+            if isinstance(message, VoteRequest):
+                self._note_election(transfer=message.transfer)
         return True
 
     def _protects_live_leader(self, message: VoteRequest) -> bool:

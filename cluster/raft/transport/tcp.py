@@ -20,7 +20,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
-from timeball.cluster.raft.config import MIN_SECRET_BYTES, RaftSettings
+from timeball.cluster.raft.config import MAX_PING_INTERVAL_S, MIN_SECRET_BYTES, RaftSettings
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.storage.metadata import foundings_agree, is_restored
 from timeball.cluster.raft.transport.connection import PING, PeerConnection, encode
@@ -325,7 +325,7 @@ class TcpNetwork:
 
     async def _keep_alive(self) -> None:
         """Ping idle connections; close dead ones and handshakes that take too long."""
-        quiet = self.settings.idle_timeout_s / 4
+        quiet = min(self.settings.idle_timeout_s / 4, MAX_PING_INTERVAL_S)
         while True:
             await asyncio.sleep(min(quiet, self.settings.handshake_timeout_s / 4))
             now = self.clock()

@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from msgspec.structs import replace
+
 from support.sim.archive import SimArchive, SimLink
 from support.sim.disk import FaultyDisk
 from support.sim.http import ADMIN_KEY, Passing, Web
@@ -114,6 +116,8 @@ class Place:
         self.archive = SimArchive()
         self.archive_buffer_bytes: int | None = None
         """None if its nodes have no archive."""
+        self.election_timeouts_ms: tuple[int, ...] = ()
+        """Each of its nodes draws one, if there are any."""
         self.process: Process
         self.node: SimNode | None = None
         self.up = False
@@ -159,6 +163,10 @@ class Place:
         process.call_at(self._loop.time(), self._begin, process, self.settings)
 
     def _begin(self, process: Process, settings: Settings) -> None:
+        if self.election_timeouts_ms:
+            timeout_ms = self._rng.choice(self.election_timeouts_ms)
+            own = replace(settings.process, election_timeout_ms=timeout_ms)
+            settings = replace(settings, process=own)
         link, buffer_bytes = (
             SimLink(self.archive, self.disk, self._violated),
             self.archive_buffer_bytes,

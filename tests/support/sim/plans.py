@@ -102,6 +102,8 @@ class Plan(msgspec.Struct, frozen=True):
     archive: bool = False
     searches: bool = False
     notifications: bool = False
+    election_timeouts_ms: tuple[int, ...] = ()
+    """Each start of a node draws its setting from these, as in a rolling change."""
 
     def has(self, kind: str) -> bool:
         return any(fault.kind == kind for fault in self.faults)
@@ -148,6 +150,7 @@ def plan(
         faults = [Fault(rng.randrange(QUIET_MS, length_ms), "kill", LEADER, "", 200)]
     most = 3 if cost < 12 else 2
     huge_values = "real_worker" in on and random.Random(f"{seed}/huge").random() < 0.1
+    is_patient = not (only or features) and random.Random(f"{seed}/elections").random() < 0.1
     return Plan(
         seed=seed,
         nodes=nodes,
@@ -181,4 +184,5 @@ def plan(
         archive="archive" in on,
         searches="searches" in on,
         notifications="notifications" in on,
+        election_timeouts_ms=(400, 800, 1_500) if is_patient else (),
     )

@@ -221,6 +221,7 @@ class Simulation:
                 self.violated,
             )
             place.archive_buffer_bytes = plan.limits.archive_buffer_bytes if plan.archive else None
+            place.election_timeouts_ms = plan.election_timeouts_ms
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
                 place.level = DURABLE_TASKS - 1

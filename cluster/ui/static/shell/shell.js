@@ -110,9 +110,14 @@ function ConnectionNotice({ cluster }) {
   }
   if (!cluster || cluster.leader) return null;
   const reason = cluster.obstacle ? messageOf(cluster.obstacle) : "The nodes are electing one";
+  const lost = cluster.nodes.filter((node) => !node.connected).length;
+  const cutOff =
+    2 * lost > cluster.nodes.length
+      ? ` If node ${cluster.node} is only cut off, the other nodes carry on: open one of them.`
+      : "";
   return notice(
     "bad",
-    html`<strong>The cluster has no leader.</strong> ${reason}. Jobs wait until there is one.`,
+    html`<strong>The cluster has no leader.</strong> ${reason}. Jobs wait until there is one.${cutOff}`,
   );
 }
 
