@@ -135,7 +135,7 @@ class SignOn:
             grant
             for grant in sso.grants
             if any(group in groups for group in grant.groups)
-            or any(person.lower() in names for person in grant.people)
+            or any(not _spellings(person).isdisjoint(names) for person in grant.people)
         )
         return _Session(name, grants, hint, validity, keys)
 
@@ -208,7 +208,13 @@ def _claim(claims: dict[str, Any], name: str) -> Any:
 
 def _lower_ascii(name: str) -> str:
     """`str.lower` would turn the Kelvin sign into `k`, and so one person into another."""
-    return name.lower() if name.isascii() else name
+    return name.encode().lower().decode()
+
+
+def _spellings(person: str) -> set[str]:
+    """Return the token names, after `_lower_ascii`, that a grant's name stands for."""
+    lowered = "".join(one.lower() if one.lower().upper() == one else one for one in person)
+    return {_lower_ascii(person), lowered}
 
 
 def _refused(why: str) -> Unauthenticated:

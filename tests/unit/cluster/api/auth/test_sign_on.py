@@ -120,6 +120,17 @@ async def test_further_permission_of_a_request_must_hold_in_all_its_queues(tmp_p
 
 
 @virtual
+async def test_grant_applies_to_a_name_beyond_ascii_but_not_to_a_look_alike(tmp_path):
+    people = ["Jürgen@example.com", "Özge@example.com", "kim@example.com", "\u212aai@example.com"]
+    grants = f"[[auth.sso.grants]]\npeople = {json.dumps(people)}\nrole = 'read'\n"
+    nodes = await start(tmp_path, grants=grants)
+    granted = [*people, "jürgen@EXAMPLE.com", "özge@example.com", "Kim@example.com"]
+    refused = ["\u212aim@example.com", "kai@example.com", "Jurgen@example.com"]
+    found = {x: await status(nodes, PROVIDER.token("guest", email=x)) for x in granted + refused}
+    assert found == dict.fromkeys(granted, 200) | dict.fromkeys(refused, 403)
+
+
+@virtual
 async def test_token_may_come_in_another_header_with_other_claims(tmp_path):
     extra = "header = 'X-Assertion'\nname_claim = 'sub'\ngroups_claim = 'realm.roles'"
     nodes = await start(tmp_path, extra)
