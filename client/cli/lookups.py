@@ -14,7 +14,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import combined, option
 from timeball.client.errors import NotFound, TimeballError
-from timeball.client.messages import MAX_BATCH, LimitView, QueueDetails
+from timeball.client.messages import MAX_BATCH, JobView, LimitView, QueueDetails
 from timeball.client.messages.validation import suggestion
 from timeball.client.runtime.logs import printable
 
@@ -39,13 +39,16 @@ def with_job_id(command: Callable[..., None]) -> Callable[..., None]:
 def select_job(cli: CliContext, job_id: str | None, job_name: str | None, **parameters: Any) -> str:
     """Return the id of the job that JOB_ID or --name selects. `parameters` are the command's."""
     if job_name is not None and job_id is None:
-        read_options = _lookup_consistency(parameters)
-        return cli.call(
-            lambda client: client.job_by_name(job_name, show_sensitive=False, **read_options)
-        ).job_id
+        return job_named(cli, job_name, **parameters).job_id
     if job_name is not None or job_id is None:
         raise click.UsageError("specify exactly one of JOB_ID and --name")
     return job_id
+
+
+def job_named(cli: CliContext, name: str, /, **parameters: Any) -> JobView:
+    """Return the job that --name selects. `parameters` are the command's."""
+    read_options = _lookup_consistency(parameters)
+    return cli.call(lambda client: client.job_by_name(name, show_sensitive=False, **read_options))
 
 
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
@@ -71,7 +74,7 @@ def warn_of_short_tasks(cli: CliContext, tasks: Sequence[str | None]) -> None:
 
 
 def warn_of_unused_queue(cli: CliContext, name: str, view: QueueDetails | None = None) -> None:
-    """Warn if a queue looks like a misspelling. Any name is valid, so no request fails for it."""
+    """Warn if a queue is new, or looks misspelled. Any name is valid, so no request fails."""
 
     def is_used(queue: QueueDetails) -> bool:
         return bool(queue.scheduled or queue.leased or queue.dead or queue.waiting_claims)
@@ -80,7 +83,13 @@ def warn_of_unused_queue(cli: CliContext, name: str, view: QueueDetails | None =
         with suppress(TimeballError):
             queues = [each async for each in client.queues(page_size=MAX_BATCH)]
             known = {each.name for each in queues if is_used(each) or each.declared_by}
-            _suggest("queue", name, known | {*(await client.names(limit=100)).queues})
+            known.update((await client.names(limit=100)).queues)
+            if name in known or name in (await client.names(name, limit=100)).queues:
+                return
+            if not _suggest("queue", name, known) and not [
+                x async for x in client.tasks(queue=name)
+            ]:
+                output.warn(f"queue {name!r} is new: no job or worker is known to have used it")
 
     if view is None or not is_used(view):
         cli.call(warn)
@@ -105,6 +114,15 @@ async def checking_limit_name(
     return view
 
 
+async def is_unknown_limit(client: Client, name: str) -> bool:
+    """Whether the cluster says that no limit has this name, and that no job waits for one."""
+    try:
+        await client.limit(name, consistency="strong")
+    except TimeballError as error:
+        return isinstance(error, NotFound)
+    return False
+
+
 def _is_in_use(view: LimitView) -> bool:
     return bool(view.waiting or view.running or view.used)
 
@@ -115,6 +133,9 @@ async def _suggest_limit(client: Client, name: str) -> None:
         _suggest("limit", name, [x.name async for x in limits if x.name != name or _is_in_use(x)])
 
 
-def _suggest(kind: str, name: str, known: Collection[str]) -> None:
-    if name not in known and (hint := suggestion(name, known)):
-        output.warn(f"no job uses {kind} {name!r} now{hint}")
+def _suggest(kind: str, name: str, known: Collection[str]) -> bool:
+    """Warn if a name resembles a known one, and return whether it does."""
+    if name in known or not (hint := suggestion(name, known)):
+        return False
+    output.warn(f"no job uses {kind} {name!r} now{hint}")
+    return True

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from timeball.client.api.client import Client
-from timeball.client.cli import output
+from timeball.client.cli import deletions, output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.commands.timetables import (
     backfill,
@@ -22,7 +22,7 @@ from timeball.client.cli.commands.timetables import (
 )
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import masked, show_sensitive_option
-from timeball.client.cli.lookups import job_selector, select_job, with_job_id
+from timeball.client.cli.lookups import job_selector, with_job_id
 from timeball.client.cli.options import (
     duration_option,
     flag,
@@ -285,7 +285,7 @@ def cancel(
     if it is selected by JOB_ID or --name. Exits with 1 if the job has ended and its children go on.
     """
     if not filters and "dry_run" not in flags:
-        _cancel_one(cli, select_job(cli, **job), force, children)
+        _cancel_one(cli, deletions.select_job_to_cancel(cli, **job), force, children)
     elif children:
         raise click.UsageError("--children cannot be combined with filters or --dry-run")
     elif any(value is not None for value in job.values()):

@@ -10,9 +10,9 @@ from typing import Any
 import click
 
 from timeball.client.api.client import Client
-from timeball.client.cli import output
+from timeball.client.cli import deletions, output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
-from timeball.client.cli.lookups import checking_limit_name
+from timeball.client.cli.lookups import checking_limit_name, is_unknown_limit
 from timeball.client.cli.options import flag, option, option_group, yes_option
 from timeball.client.cli.options.rates import CONCURRENCY, format_rate, rate_options
 from timeball.client.cli.options.types import Parsed, parse_duration
@@ -78,7 +78,10 @@ def set_allowance(
         rate["max_concurrency"] = max_concurrency or None
     if not rate:
         raise click.UsageError("nothing to set: specify --max-concurrency or --rate")
+    is_new = cli.brief.call(lambda client: is_unknown_limit(client, name))
     _run(cli, name, lambda client: client.set_limit(name, **key, **rate))
+    if is_new:
+        output.warn(f"limit {name!r} is new: no code declares it, and no job waits for it")
 
 
 def _add_change(verb: str, text: str) -> None:
@@ -115,6 +118,7 @@ def hold(cli: CliContext, /, name: str, until: int | datetime, key: dict[str, An
 @with_client
 def delete(cli: CliContext, /, name: str, yes: bool) -> None:
     """Delete a limit with all that was set for its keys. Jobs that still name it wait."""
+    cli.call(lambda client: deletions.warn_of_limit(client, name))
     if not yes:
         click.confirm(f"Delete limit {name} and the allowances of its keys?", abort=True, err=True)
     cli.run(lambda client: client.delete_limit(name), lambda _: f"deleted limit {name}")

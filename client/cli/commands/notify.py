@@ -9,7 +9,7 @@ import click
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.cli import output
+from timeball.client.cli import deletions, output
 from timeball.client.cli.context import (
     CliContext,
     connection_options,
@@ -151,6 +151,7 @@ def _table(rules: list[messages.NotificationRuleView]) -> str:
 @with_client
 def delete(cli: CliContext, name: str) -> None:
     """Delete the rule NAME, and cancel its undelivered notifications."""
+    cli.brief.call(lambda client: deletions.warn_of_rule(client, name))
     cli.run(lambda client: client.delete_notification_rule(name), lambda _: f"deleted {name}")
 
 

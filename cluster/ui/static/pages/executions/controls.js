@@ -189,7 +189,7 @@ function cancelChildrenDialog(id) {
 }
 
 /** @param {Api.JobView} job */
-export function cancelDialog({ job_id: id, timetable }) {
+export function cancelDialog({ job_id: id, timetable, tags }) {
   async function submit() {
     /** @type {Api.JobCancelled} */
     const { status, cleans_up } = await send("POST", path`v1/jobs/${id}/cancel`);
@@ -206,6 +206,7 @@ export function cancelDialog({ job_id: id, timetable }) {
     },
     html`<p>
       ${timetable && "This ends the whole schedule, with all future runs. To stop it for a while, pause it. "}
+      ${timetable && tags?.some((tag) => tag.startsWith("managed-by:")) && "Code or a file declares it, so a deploy can start it again. "}
       A worker that is running it will be asked to stop. This cannot be undone.
     </p>`,
   );

@@ -93,7 +93,8 @@ function controls(rule) {
     const submit = () => send("DELETE", target).then(() => `Deleted rule ${name}.`);
     return formDialog(
       { title: `Delete rule ${name}?`, confirm: "Delete", danger: true, submit },
-      html`<p>It sends nothing more, and its undelivered notifications are cancelled.</p>`,
+      html`<p>It sends nothing more, and its undelivered notifications are cancelled.
+        ${rule.owner && ` ${rule.owner} manages it, and may create it again.`}</p>`,
     );
   }
   return [

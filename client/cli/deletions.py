@@ -1,0 +1,71 @@
+"""Warns, before something is deleted, of what its deletion undoes and of what brings it back."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import click
+
+from timeball.client.api.client import Client
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext
+from timeball.client.cli.lookups import job_named, select_job
+from timeball.client.errors import TimeballError
+from timeball.client.messages import MAX_BATCH, JobView
+from timeball.client.messages.schedule_list import CODE_OWNER, owner_of
+from timeball.client.runtime.logs import printable
+
+_MAX_KEYS_SHOWN = 5
+
+
+async def warn_of_limit(client: Client, name: str) -> None:
+    """Name the pauses that end with a limit, and the app whose workers declare it again."""
+    with suppress(TimeballError):  # the deletion reports its own error
+        view = await client.limit(name, consistency="strong")
+        if view.declared_by is not None:
+            app = f"app {view.declared_by!r}" if view.declared_by else "code"
+            output.warn(
+                f"{app} declares limit {name}, so its workers or its next deploy create it again, "
+                "without what was set for it here"
+            )
+        keys = client.limit_keys(name, overridden=True, page_size=MAX_BATCH, consistency="strong")
+        paused = [repr(each.key) async for each in keys if each.paused]
+        stopped = ["the whole limit is paused or held"] if view.paused or view.held_until_at else []
+        if paused:
+            more = len(paused) - _MAX_KEYS_SHOWN
+            shown = ", ".join(paused[:_MAX_KEYS_SHOWN]) + (f" and {more:,} more" * (more > 0))
+            stopped.append(f"keys {shown} are paused" if paused[1:] else f"key {shown} is paused")
+        if stopped:
+            output.warn(
+                f"{', and '.join(stopped)}. Deleting ends that, so those jobs run as soon as the "
+                "limit exists again"
+            )
+
+
+def select_job_to_cancel(cli: CliContext, job_id: str | None, job_name: str | None) -> str:
+    """Like `select_job`. It also says what becomes of a schedule that code or a file declares."""
+    if job_id is None and job_name is not None:
+        _warn_of_schedule(job := job_named(cli, job_name))
+        return job.job_id
+    given = select_job(cli, job_id, job_name)
+    with suppress(click.ClickException):
+        _warn_of_schedule(cli.brief.call(lambda client: client.job(given, show_sensitive=False)))
+    return given
+
+
+def _warn_of_schedule(job: JobView) -> None:
+    if job.timetable is None or job.state != "active" or not (owner := owner_of(job.tags)):
+        return
+    name = printable(job.timetable.name or job.job_id)
+    if owner == CODE_OWNER:
+        output.warn(f"code declares schedule {name}, so it starts again when that code changes")
+    else:
+        output.warn(f"{owner!r} manages schedule {name}, and creates it again when it is applied")
+
+
+async def warn_of_rule(client: Client, name: str) -> None:
+    """Name the tool or file that manages a notification rule."""
+    with suppress(TimeballError):
+        for rule in await client.notification_rules():
+            if rule.name == name and rule.owner:
+                output.warn(f"{rule.owner!r} manages rule {name}, and may create it again")
