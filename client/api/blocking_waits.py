@@ -2,6 +2,7 @@
 
 In a worker's loop, a wait without a time limit is refused: it may need this worker to end. The
 worker's own client also refuses bounded waits for jobs. Any other wait works, with a warning.
+A wait for something that has already ended is no wait.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import inspect
 import sys
 import traceback
+from collections.abc import Callable
 from contextvars import ContextVar
 from itertools import takewhile
 
@@ -22,12 +24,17 @@ WORKER_LOOP: ContextVar[object] = ContextVar("timeball_worker_loop", default=Non
 """In a worker and its handlers, the worker's `loop_and_thread`."""
 
 
-def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
+def check_wait(
+    wait_ms: Duration | None,
+    refused_in: object = None,
+    has_ended: Callable[[], bool] = lambda: False,
+) -> None:
     """Call this before a blocking wait. Raises RuntimeError.
 
     Args:
         wait_ms: The time limit, if it has one.
         refused_in: The `loop_and_thread` in which even a bounded wait is refused.
+        has_ended: Finds out whether the call would return at once. It is called only if it matters.
     """
     here = loop_and_thread()
     if here is None:
@@ -36,12 +43,14 @@ def check_wait(wait_ms: Duration | None, refused_in: object = None) -> None:
     if limit_ms <= 0:
         return
     if here not in (refused_in, WORKER_LOOP.get()):
-        if EXECUTION.get(None) is None and _is_in_coroutine():
+        if EXECUTION.get(None) is None and _is_in_coroutine() and not has_ended():
             warn_of_mistake(
                 "this wait blocks the event loop, and every request that it serves. Get the job "
                 "with `await task.aenqueue(...)` or `await task.ajob(id)` and await its methods, "
                 "or use asyncio.to_thread"
             )
+        return
+    if has_ended():
         return
     if limit_ms >= MAX_DELAY_MS or here == refused_in:
         raise RuntimeError(

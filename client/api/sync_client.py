@@ -18,7 +18,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import partial
+from functools import cache, partial
 from random import Random
 from types import MethodType, TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
@@ -36,14 +36,18 @@ from timeball.client.api.connection import (
 )
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.definitions.times import Duration
-from timeball.client.errors import Unavailable
+from timeball.client.errors import TimeballError, Unavailable
+from timeball.client.messages import ENDED
 from timeball.client.runtime.running import Watch, watch_for_call, watching
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.http import SyncTransport
+from timeball.client.transport.injected import raise_if_injected
 from timeball.client.transport.outage import drop_frames
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_ID_ARGUMENTS = ("execution_id", "message_id", "workflow_id", "bulk_id")
 
 
 def blocking(
@@ -162,19 +166,45 @@ class SyncClient:
     ) -> Any:
         bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
         is_wait = facts.of(method.__name__).waits
+        check = self._wait_check(method.__name__, args, kwargs) if is_wait else lambda: None
         if inspect.isasyncgenfunction(method):
-            check = partial(self._check_wait, method.__name__, kwargs) if is_wait else lambda: None
             return _stepped(bound(*args, **kwargs), is_wait, check)
-        if is_wait:
-            self._check_wait(method.__name__, kwargs)
+        check()
         if (watch := watch_for_call(is_wait=is_wait)) is None:
             return run_sync(bound(*args, **kwargs))
         with watching(watch):
             return run_sync(bound(*args, **kwargs))
 
-    def _check_wait(self, method: str, kwargs: Mapping[str, Any]) -> None:
+    def _wait_check(
+        self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Callable[[], None]:
+        ids = [*args, *(kwargs[name] for name in _ID_ARGUMENTS if name in kwargs)]
+        return partial(
+            self._check_wait, method, kwargs, cache(lambda: self._has_ended(method, ids))
+        )
+
+    def _has_ended(self, method: str, ids: Sequence[Any]) -> bool:
+        """Whether what a method waits for is known to have happened."""
+        try:
+            match method, ids:
+                case "wait" | "stream", [execution_id, *_]:
+                    return self.execution(execution_id, consistency="strong").state in ENDED
+                case "wait_for_reply", [execution_id, message_id]:
+                    request = self.wait_for_reply(execution_id, message_id, wait_ms=0)
+                    return request.status != "pending"
+                case "wait_for_workflow", [workflow_id]:
+                    return self.wait_for_workflow(workflow_id, wait_ms=0).state != "running"
+                case "wait_for_bulk", [bulk_id]:
+                    return self.bulk_action(bulk_id).state != "running"
+        except (TimeballError, TimeoutError) as error:  # the latter: a row is still in its outbox
+            raise_if_injected(error)
+        return False
+
+    def _check_wait(
+        self, method: str, kwargs: Mapping[str, Any], has_ended: Callable[[], bool] = lambda: False
+    ) -> None:
         refused_in = None if facts.of(method).for_workers else self._worker_loop
-        check_wait(facts.wait_limit(method, kwargs), refused_in)
+        check_wait(facts.wait_limit(method, kwargs), refused_in, has_ended)
 
     close = blocking(Client.close)
 

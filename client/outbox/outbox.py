@@ -17,6 +17,7 @@ from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
 from timeball.client.messages.durations import either
 from timeball.client.outbox import adapters, table
 from timeball.client.outbox.adapters.base import Database, Engine
+from timeball.client.outbox.errors import NotCommitted, RowPending
 from timeball.client.outbox.table import OutboxTable, State, StoredRow
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
 
@@ -108,7 +109,15 @@ class Outbox:
             TimeoutError: The row is still pending.
         """
         limit_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
-        check_wait(limit_ms)  # the row may wait for room in a queue of this worker
+
+        def is_sent() -> bool:
+            try:
+                wait_for_row([self.database], handle_id, 0)
+            except (NotCommitted, RowPending):
+                return False
+            return True
+
+        check_wait(limit_ms, has_ended=is_sent)  # it may wait for room in a queue of this worker
         return wait_for_row([self.database], handle_id, limit_ms)
 
     def status(self) -> OutboxStatus:

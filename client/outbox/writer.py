@@ -184,9 +184,11 @@ class Writer(Forwarder):
 class _WritingClient(SyncClient):
     """The current client makes its waits, so it may refuse them before the wait for the relay."""
 
-    def _check_wait(self, method: str, kwargs: Mapping[str, Any]) -> None:
+    def _check_wait(
+        self, method: str, kwargs: Mapping[str, Any], has_ended: Callable[[], bool] = lambda: False
+    ) -> None:
         if current_loop() is not None:
-            current_sync_client()._check_wait(method, kwargs)
+            current_sync_client()._check_wait(method, kwargs, has_ended)
 
 
 async def _load(blocking: bool, value: Any) -> Any:

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from timeball import App, Every, Retry, RetryLater, Snooze, Workflow, current_execution, task
-from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker
+from timeball.client import SyncTaskJob, TaskJob, UsageWarning, Worker, current_sync_client
 from timeball.client.runtime import mistakes
 
 HOUR = timedelta(hours=1)
@@ -86,11 +86,20 @@ def test_status_that_can_differ_warns_only_if_it_is_polled(timeball_recording):
 
 @pytest.mark.filterwarnings("error")
 async def test_blocking_wait_in_an_async_view_warns_once(timeball_immediate):
+    client, briefly = current_sync_client(), timedelta(milliseconds=5)
+    unserved = client.create(queue="unserved")
     with warns_once("blocks the event loop.*aenqueue"):
         for _ in range(3):
-            assert send.enqueue().result() == "hello ann"
-    with warns_once("blocks the event loop"):
-        Workflow(send.step()).enqueue().result(wait=HOUR)
+            assert client.wait(unserved.execution_id, wait_ms=briefly).state == "scheduled"
+
+
+@pytest.mark.filterwarnings("error")
+async def test_blocking_wait_for_what_has_ended_does_not_warn(timeball_immediate):
+    job = send.enqueue()
+    assert job.result() == "hello ann"
+    assert current_sync_client().wait(execution_id=job.id).state == "succeeded"
+    assert list(job.stream("out")) == []
+    Workflow(send.step()).enqueue().result(wait=HOUR)
     assert send.enqueue().result(wait=timedelta(0)) == "hello ann"
     assert await asyncio.to_thread(send.enqueue().result) == "hello ann"
 
