@@ -30,7 +30,7 @@ from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCa
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.names import checked_name
-from timeball.client.durable.record.table import CheckpointTable, copied, without_values
+from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter, writer_over
 from timeball.client.durable.replay.agent_runs import AgentRuns
 from timeball.client.durable.replay.interruptions import Interruptions
@@ -269,7 +269,7 @@ class DurableRun:
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
         warn_if_sensitive(self._context, "restart", "", stored)
-        self._interruptions.queue_withdrawals(self._call_runner.time_limits.made)
+        self._interruptions.queue_withdrawals()
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 
@@ -408,6 +408,7 @@ class DurableRun:
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
         _REPORTING.set(None)
+        self._table.rewind()
         self._interruptions.rewind()
         self._call_runner.begin()
         self._table.streams.rewind()
@@ -432,11 +433,8 @@ class DurableRun:
             self._context.durable = None
             return
         self._decision.free_checkpoints()  # first, because a thread may be making a call
-        self._table.stored.update(without_values(self._table.stored))
-        self._interruptions.free_checkpoints()
+        self._table.free_checkpoints()
         self._call_runner.receives.free_checkpoints()
-        limits = self._call_runner.time_limits
-        limits.delivered = list(without_values({x.name: x for x in limits.delivered}).values())
 
     def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
         """Replace the writer's `on_call`."""

@@ -170,6 +170,11 @@ class Step(Generic[T_co]):
 Steps = Step[Any] | Iterable[Step[Any]]
 
 
+def decoder_of(step: Step[T]) -> Callable[..., T]:
+    """Return the function that decodes a step's result."""
+    return step._decode
+
+
 def flatten(items: Iterable[Steps]) -> Iterator[Step[Any]]:
     """Yield steps, and those in lists. Raises TypeError for anything else."""
     for item in items:

@@ -32,7 +32,7 @@ from timeball.client.messages import (
 )
 from timeball.client.outbox import destination
 from timeball.client.outbox.destination import RowPending, RowRefused, Unsent
-from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
+from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, decoder_of, flatten
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -232,7 +232,7 @@ class Workflow(Generic[T_co]):
             raise ValueError("a workflow needs at least one step")
         self._calls = graph.calls
         self._tasks = list({id(call.task): call.task for call in graph.calls.values()}.values())
-        self._results = [(graph.names[step], step._decode) for step in results]
+        self._results = [(graph.names[step], decoder_of(step)) for step in results]
 
     def __repr__(self) -> str:
         return f"<workflow {self.name!r} of {len(self.steps)} steps>"

@@ -135,7 +135,7 @@ class CallRunner:
             self._decision,
             self._table,
             self._waits,
-            self.time_limits.made,
+            self._interruptions.made,
         )
 
     def free_values(self) -> None:
@@ -144,10 +144,34 @@ class CallRunner:
         self.receives.free_values()
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
-        """Number a call's name, and compare the call with those of earlier runs."""
+        """Prepare a call on the stack of the code that makes it. The steps depend on this order."""
+        branch = current_branch(blocking or current_loop() is None)
+
+        # 1. Give the call its hash and its numbered name, which all later steps use.
+        is_surplus = self._identify(call, branch)
+        if self.on_call is not None:
+            self.on_call(call)
+
+        # 2. Record the call's place in the run, in any order. A receive's place replaces its hash.
+        self.receives.note_call(call)
+        self.raised.note_call(branch)
+        self._reactions.note_call(call.name)
+        self.acquisitions.note_call(call)
+        if not is_surplus:  # later items keep the source that they had in the earlier run
+            self._table.streams.note_call(call)
+
+        # 3. A clean-up renames a wait that begins again, and a patch refers to that final name.
+        self.cleanup.note_call(call, blocking, self._has_stored_end)
+        self.patches.note_call(call.name)
+
+        # 4. The final name says whether the call is new. Step 2 has found what it goes on from.
+        if call.name not in self._table.stored:
+            self._admit_new(call, branch)
+
+    def _identify(self, call: DurableCall, branch: object) -> bool:
+        """Name a call, and compare it with earlier runs. Return whether it is beyond an expiry."""
         inputs = () if UNCHECKED.get() else call.find_inputs()
         call.call_hash = 0 if UNCHECKED.get() else call.hash(inputs)
-        branch = current_branch(blocking or current_loop() is None)
         with self._lock:
             try:
                 surplus = self.time_limits.name_if_surplus()
@@ -158,23 +182,16 @@ class CallRunner:
                     self.agent_runs.note_call(call, branch)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
-        if self.on_call is not None:
-            self.on_call(call)
-        self.receives.note_call(call)
-        if not surplus:  # later items keep the source that they had in the earlier run
-            self._table.streams.note_call(call)
-        self.raised.note_call(branch)
-        self._reactions.note_call(call.name)
-        self.cleanup.note_call(call, blocking, self._has_stored_end)
-        self.acquisitions.note_call(call)
-        self.patches.note_call(call.name)
-        if call.name not in self._table.stored:
-            self._check_inbox(call)
-            if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
-                self._decision.fail(left_out)
-            if call.kind in KINDS_WITH_EFFECTS:
-                self.raised.note_effect()
-            self.handled_errors.note_new(call, self.raised)
+        return bool(surplus)
+
+    def _admit_new(self, call: DurableCall, branch: object) -> None:
+        """Refuse a call that is not stored if it is unsafe, and else note the errors before it."""
+        self._check_inbox(call)
+        if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
+            self._decision.fail(left_out)
+        if call.kind in KINDS_WITH_EFFECTS:
+            self.raised.note_effect()
+        self.handled_errors.note_new(call, self.raised)
 
     def _check_inbox(self, call: DurableCall) -> None:
         """Refuse a new call that would wait for ever, or let the task end with a message unseen."""
@@ -233,7 +250,7 @@ class CallRunner:
                 break
             is_new = True
             await self._finish(calls, blocking, then=self._choose_winner)
-        self.time_limits.made.add(_winner_marker(winner))
+        self._interruptions.made.add(_winner_marker(winner))
         if not (is_new or blocking) and (task := asyncio.current_task()) is not None:
             self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
         return winner.given_name, await self.perform(winner, blocking)

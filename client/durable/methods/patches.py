@@ -60,7 +60,8 @@ class Patches:
         self._table = table
         self._time_limits = time_limits
         self._waits = waits
-        self._places = {each.name: place for place, each in enumerate(time_limits.delivered)}
+        self._places = {name: place for place, name in enumerate(table.delivered)}
+        self._by_place = list(table.delivered)
         self._reached = -1
         self._unmade: list[tuple[int, str]] | None = None
         """The calls of earlier runs with their places. Those that are made leave from the end."""
@@ -70,7 +71,7 @@ class Patches:
         self._reasons: dict[str, str] = {}
         """By a stored call that was still to be made, a patch that was False because of it."""
         self._stored_reasons: dict[tuple[str, int], str] = {}
-        for fact in time_limits.delivered:
+        for fact in table.delivered.values():
             if fact.name.startswith(PATCH):
                 name, number, is_new, reason = fact.value
                 self._note(name, number, is_new)
@@ -180,7 +181,7 @@ class Patches:
     def _has_passed(self) -> bool:
         """A call that precedes what this branch has replayed is one that a deploy has removed."""
         reached = self._reached if _is_only_branch() else self._reached_in_branch()
-        delivered, enqueues = self._time_limits.delivered, self._context.started_work
+        delivered, enqueues = self._table.delivered.values(), self._context.started_work
         with self._lock:
             if (unmade := self._unmade) is None:
                 unmade = self._unmade = [
@@ -192,16 +193,19 @@ class Patches:
             if is_behind and not self._are_limits_of_others(unmade, reached):
                 return True
         has_changes = enqueues is None or enqueues.has_unmatched  # None until the first change
-        return has_changes and any(x.name.startswith(ENQUEUED) for x in delivered[reached + 1 :])
+        return has_changes and any(x.startswith(ENQUEUED) for x in self._by_place[reached + 1 :])
 
     def _are_limits_of_others(self, unmade: list[tuple[int, str]], reached: int) -> bool:
         """Whether this branch has just entered a limit, and only those of other branches follow."""
         previous, limits = _PREVIOUS.get(), self._time_limits
         if not previous.startswith(DEADLINE) or self._places.get(previous) != reached:
             return False
-        later = (limits.delivered[at] for at, x in unmade if at > reached and x not in limits.made)
+        later = (self._at(at) for at, x in unmade if at > reached and x not in limits.made)
         maybe_own = 0, _position()
         return all(x.name.startswith(DEADLINE) and x.call_hash not in maybe_own for x in later)
+
+    def _at(self, place: int) -> Checkpoint:
+        return self._table.delivered[self._by_place[place]]
 
     def _has_thread_passed(self) -> bool:
         """Threads have no recorded order, so the others first replay what they can.
@@ -209,7 +213,7 @@ class Patches:
         Of several that ask, the one that got here first in the earlier run decides first.
         """
         thread, reached = threading.current_thread(), self._reached_in_branch()
-        self._asking[thread] = self._time_limits.delivered[reached].end_ms if reached >= 0 else 0
+        self._asking[thread] = self._at(reached).end_ms if reached >= 0 else 0
         until_s = time.monotonic() + _CATCH_UP_S
         try:
             while self._has_passed():

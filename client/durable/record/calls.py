@@ -71,7 +71,7 @@ from timeball.client.values.plain import REMEDY
 from timeball.client.values.record_defaults import note_payload
 from timeball.client.values.value_types import ANY, ValueType, decode_message
 from timeball.client.workflows.follow_ups import as_call
-from timeball.client.workflows.steps import Step
+from timeball.client.workflows.steps import Step, decoder_of
 
 Fields = dict[str, Any]
 """The fields of a `CheckpointWrite` that depend on its kind."""
@@ -333,7 +333,7 @@ class ChildCall(DurableCall):
         self.shared_streams = _shared(streams) or None
         self._inherit = inherit
         self._call = as_call(job)
-        self._decode = job._decode if isinstance(job, Step) else None
+        self._decode = decoder_of(job) if isinstance(job, Step) else None
         self._job = self._call.job
 
     def find_inputs(self) -> Sequence[Any]:

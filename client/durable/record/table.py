@@ -58,11 +58,17 @@ _MAX_UNSTORED = 256
 
 
 class CheckpointTable:
-    """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
+    """Owns the checkpoints of a lease. Other objects keep only names, so values are freed here.
+
+    Attributes:
+        stored: The checkpoints that were delivered or written, by name, oldest first.
+        delivered: `stored` as it was when the current call of the handler began.
+    """
 
     def __init__(self, writer: RunWriter, context: ExecutionContext, decision: Decision) -> None:
         delivered = context.delivery.durable
         self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
+        self.delivered = dict(self.stored)
         self._generation = delivered.generation if delivered else 0
         arrivals = (delivered and delivered.arrivals_ms) or {}
         self.arrivals_ms = {message: deque(times) for message, times in arrivals.items()}
@@ -90,6 +96,15 @@ class CheckpointTable:
         self._numbers = count(1)
         self._storing: dict[object, asyncio.Event] = {}
         """By event loop, the end of the call that is writing the facts."""
+
+    def rewind(self) -> None:
+        """Begin another call of the handler, which replays all that is stored."""
+        self.delivered = dict(self.stored)
+
+    def free_checkpoints(self) -> None:
+        """Drop the task's values. A timer may still read the facts, and a thread may add one."""
+        for table in (self.stored, self.delivered):
+            table |= {x.name: replace(x, value=None) for x in list(table.values()) if _is_value(x)}
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -296,11 +311,12 @@ class CheckpointTable:
 def without_values(stored: Mapping[str, Checkpoint]) -> dict[str, Checkpoint]:
     """Copy a table without the task's values. A timer may still read the facts."""
     entries = list(stored.items())  # a thread may add one
-    return {name: x if _is_fact(x) else replace(x, value=None) for name, x in entries}
+    return {name: x if not _is_value(x) else replace(x, value=None) for name, x in entries}
 
 
-def _is_fact(stored: Checkpoint) -> bool:
-    return is_internal(stored.name) and stored.kind == "value" and stored.name != RESTART_CHECKPOINT
+def _is_value(stored: Checkpoint) -> bool:
+    is_fact = is_internal(stored.name) and stored.kind == "value"
+    return not is_fact or stored.name == RESTART_CHECKPOINT
 
 
 def copied(stored: Checkpoint) -> Checkpoint:

@@ -25,7 +25,7 @@ from timeball.client.durable.observed import branches
 from timeball.client.durable.observed.branches import HandlerTimer, Task
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.raised import how_to_run_again
-from timeball.client.durable.record.table import CheckpointTable, without_values
+from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import CRASH_NOTE
 from timeball.client.handlers.exits import TICKS
@@ -63,7 +63,7 @@ class Interruptions:
       `give_up`. A call is held while its count is positive, or while it is in `cancelled`.
     - `cancelled[call]` is "" if this run has cancelled the call. `_new_cancellations` has only such
       calls, until their fact is queued. `unreached` has only the others.
-    - `unfound` is a subset of `_delivered`, which is the table as it was at `rewind`.
+    - `unfound` is a subset of the table's `delivered`.
     - No timer in `declared` is in `_watched`, because `time_limits` fires its own timers.
 
     Example: `asyncio.timeout(3600)` encloses a receive named "reply", and no message comes.
@@ -92,10 +92,6 @@ class Interruptions:
         self._watched: dict[HandlerTimer, asyncio.TimerHandle] = {}
         """The next check of each timer of a library that is over, and for which a call is held."""
         self.rewind()
-
-    def free_checkpoints(self) -> None:
-        """See `DurableRun.free_checkpoints`."""
-        self._delivered: dict[str, Checkpoint] = without_values(self._delivered)
 
     def rewind(self) -> None:
         """Begin a call of the handler."""
@@ -127,8 +123,8 @@ class Interruptions:
         self._new_expiries: dict[str, list[str]] = {}
         self._made_after: dict[str, str] = {}
         """By the name of a call, the latest of `_new_expiries` when it was made."""
-        self._delivered, self._began_s = dict(self._table.stored), self._clock()
-        self.unfound = {name for name in self._delivered if name.startswith(DEADLINE)}
+        self._began_s = self._clock()
+        self.unfound = {name for name in self._table.delivered if name.startswith(DEADLINE)}
         """The stored deadlines that no limit of this run has claimed."""
         self._resumed: set[str] = set()
         """The timers without a stored deadline that have enclosed a replayed outcome."""
@@ -219,11 +215,11 @@ class Interruptions:
             names = [call.name for call in calls]
             self._table.add_value_fact(CANCELLED + digest_of(names[0]), names, drop=dropped)
 
-    def queue_withdrawals(self, made: Collection[str]) -> None:
+    def queue_withdrawals(self) -> None:
         """Before a restart: give back the messages of the receives that have not returned."""
         self.queue_facts(None, has_open_errors=False)
         receives = [x.name for x in list(self._table.stored.values()) if x.kind == "receive"]
-        unmade = [name for name in receives if name not in made and not is_internal(name)]
+        unmade = [name for name in receives if name not in self.made and not is_internal(name)]
         for start in range(0, len(unmade), _NAMES_PER_VALUE):
             names = unmade[start : start + _NAMES_PER_VALUE]
             self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
@@ -254,7 +250,7 @@ class Interruptions:
         for timer in timers:
             if not timer.name:
                 old = self._next_name(timer, winner)[1] if winner else ""
-                is_old = DEADLINE + old in self._delivered or self.must_expire(old)
+                is_old = DEADLINE + old in self._table.delivered or self.must_expire(old)
                 self._name(timer, winner if is_old else name)
                 if self._expired:
                     self._named_in[timer] = task
@@ -309,7 +305,7 @@ class Interruptions:
         if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
             return
         owner = type(getattr(timer.callback, "__self__", None)).__name__
-        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._delivered)
+        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._table.delivered)
         if not is_replaying and owner in ("Timeout", "CancelScope"):
             self._context.warn(
                 "the deadline of a time limit of asyncio or anyio is moved after a suspension. It "
@@ -319,13 +315,15 @@ class Interruptions:
 
     def warn_if_started_over(self, name: str, timers: Iterable[HandlerTimer]) -> None:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
-        delivered = self._delivered.get(name)
+        delivered = self._table.delivered.get(name)
         for timer in timers:
-            is_stored = DEADLINE + timer.name in self._delivered or self.must_expire(timer.name)
+            is_stored = DEADLINE + timer.name in self._table.delivered or self.must_expire(
+                timer.name
+            )
             if is_stored or timer in self.declared or name in self.cancelled:
                 continue
             if delivered is None:
-                is_first = len(self._table.stored) == len(self._delivered)
+                is_first = len(self._table.stored) == len(self._table.delivered)
                 may_be_repeated = is_first and CRASH_NOTE in self._context.notes
                 if (timer.name in self._resumed or may_be_repeated) and not self._has_warned:
                     self._has_warned = True
@@ -424,9 +422,9 @@ class Interruptions:
         """Return how long a replay may linger without making a stored limit end late."""
         open_limits = (
             each
-            for name, each in self._delivered.items()
+            for name, each in self._table.delivered.items()
             if name.startswith(DEADLINE)
-            and EXPIRED + name.removeprefix(DEADLINE) not in self._delivered
+            and EXPIRED + name.removeprefix(DEADLINE) not in self._table.delivered
         )
         left_ms = min((each.remaining_ms or 0 for each in open_limits), default=math.inf)
         return min(_LOST_S, (left_ms / 1_000 - (self._clock() - self._began_s)) / 2)
@@ -453,8 +451,8 @@ class Interruptions:
         inside = (x for x, task in self.unfinished.items() if branches.encloses(timer, task))
         if any(self.is_in_time(name, timer.name) for name in inside):
             return False
-        for name in takewhile(expiry_of(timer).__ne__, self._delivered):
-            calls = calls_behind(self._delivered[name])
+        for name in takewhile(expiry_of(timer).__ne__, self._table.delivered):
+            calls = calls_behind(self._table.delivered[name])
             is_to_fire = name.startswith(EXPIRED) and self.must_expire(name.removeprefix(EXPIRED))
             if is_to_fire or not self.made.issuperset(calls):
                 return False
@@ -464,7 +462,7 @@ class Interruptions:
         self, names: Sequence[str], task: Task, give_up: Callable[[str], None]
     ) -> None:
         around = (x for x in self.timers_around(names[0], task) if x not in self.declared)
-        if any(DEADLINE + each.name not in self._delivered for each in around):
+        if any(DEADLINE + each.name not in self._table.delivered for each in around):
             return  # it may be the same limit under another name, and it ends the wait anyway
         found = {each.name for each in (*self._to_fire, *self.declared) if each.is_live}
         for name in names:

@@ -85,7 +85,6 @@ class TimeLimits:
     ) -> None:
         self.table, self.decision, self.clock = table, decision, writer.clock
         self.context, self.interruptions, self.waits = context, interruptions, waits
-        self.delivered = list(table.stored.values())
         self.made = interruptions.made
         self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
         """Gets each deadline before it is written, and whether its block has finished before."""
@@ -345,7 +344,8 @@ class TimeLimit:
     def _stored_while_open(self) -> list[str]:
         expiry = self._stored.get(self.expiry)
         names: list[str] = [] if expiry is None else list(expiry.value)
-        since = dropwhile(lambda each: each.name != self.call.name, self.owner.delivered)
+        delivered = self.owner.table.delivered.values()
+        since = dropwhile(lambda each: each.name != self.call.name, delivered)
         for each in takewhile(lambda each: each.name != self.expiry, since):
             # The losers of a `first` are dropped, so its record stands for them.
             names += [each.name] if each.name.startswith(FIRST) else calls_behind(each)
