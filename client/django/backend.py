@@ -31,6 +31,7 @@ from timeball.client.django.tasks_api import backends, base, exceptions, signals
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import OutgoingCall, prepare
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
+from timeball.client.messages.jobs import RESULT_ID, RESULT_TAG
 from timeball.client.messages.validation import suggestion
 from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
@@ -50,9 +51,6 @@ _OPTIONS = (
     "FAILOVER_WAIT_MS",
 )
 
-_RESULT_TAG = "django:"
-"""With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
-_OWN_ID = re.compile("[0-9a-f]{32}")
 
 DEFINED: dict[str, DjangoTask] = {}
 """Every task that this process has defined for a Timeball backend, by module path."""
@@ -157,7 +155,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             created = client.create(
                 payload=payload,
                 schedule=At(call.run_after) if call.run_after else None,
-                tags=[_RESULT_TAG + call.result_id] if call.result_id else [],
+                tags=[RESULT_TAG + call.result_id] if call.result_id else [],
                 limits=limits,
                 **options,
             )
@@ -188,7 +186,9 @@ class TimeballBackend(backends.BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Return a result from any process, for as long as the cluster retains its execution."""
         try:
-            own = _OWN_ID.fullmatch(str(result_id))
+            if not result_id:
+                raise exceptions.TaskResultDoesNotExist(result_id)
+            own = re.fullmatch(RESULT_ID, str(result_id))
             found = _find_row(result_id) if own else str(result_id)
             if isinstance(found, _Unsent):
                 return found.as_result()
@@ -274,7 +274,7 @@ def _execution_id(client: SyncClient, result_id: str) -> str:
     """Search for the execution of a delayed enqueue. Raises `TaskResultDoesNotExist`."""
     # Only the first search uses an index. The third finds what has finished in the meantime.
     for state in ("finished", "unfinished", "finished"):
-        tag = _RESULT_TAG + result_id
+        tag = RESULT_TAG + result_id
         for found in client.search_executions(state=state, tag=tag, consistency="strong"):
             return found.execution_id
     raise exceptions.TaskResultDoesNotExist(result_id)

@@ -31,6 +31,10 @@ from timeball.client.messages.named_limits import LimitUse, LimitWait
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, Batch, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
+RESULT_TAG = "django:"
+"""With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
+RESULT_ID = "[0-9a-f]{32}"
+
 CancelStatusName = Literal["cancelled", "requested", "finished"]
 
 

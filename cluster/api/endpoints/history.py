@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -12,6 +13,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages.jobs import RESULT_ID, RESULT_TAG
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.calls.call import ApiCall
 from timeball.cluster.api.calls.spec import Endpoints, Reply
@@ -77,7 +79,7 @@ class _Part(NamedTuple):
 @endpoints.get(
     "/v1/history/executions",
     summary="Search executions in any state, by content or by filters",
-    permission=permissions.READ,
+    permission=permissions.READ_OR_SUBMIT,
     parameters=(
         *search_text.PARAMETERS,
         QUEUE,
@@ -101,6 +103,9 @@ class _Part(NamedTuple):
     replies={200: Reply(messages.SearchPage, "One page of executions.")},
 )
 async def search_executions(call: ApiCall) -> messages.SearchPage:
+    """The role `submit` may search only for the `tag` of one result of a Django task."""
+    if not re.fullmatch(RESULT_TAG + RESULT_ID, call.query.get("tag", "")):
+        call.require(permissions.READ)
     query, content = search_text.parse_search(call.query)
     limit = query.number(LIMIT)
     state = query.choice("state", get_args(messages.SearchState)) or "finished"

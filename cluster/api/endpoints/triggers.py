@@ -18,6 +18,7 @@ from timeball.client.errors import (
     QueueDraining,
     Unavailable,
 )
+from timeball.client.messages.jobs import RESULT_TAG
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
@@ -83,7 +84,7 @@ _STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = api_names(
     TriggerStatus, messages.TriggerStatusName
 )
 
-_OWN_TAGS = (OWNER_TAG, "django:")
+_OWN_TAGS = (OWNER_TAG, RESULT_TAG)
 """These belong to the original alone: the owner of a schedule, and the id of a Django result."""
 
 

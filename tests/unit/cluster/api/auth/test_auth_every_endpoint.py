@@ -137,6 +137,8 @@ async def test_every_endpoint_requires_a_valid_api_key_with_the_right_role(endpo
         assert (await nodes.ask(key, *request)).status not in (401, 403)
     documented = build_once()["paths"][endpoint.path][endpoint.method.lower()]["security"]
     expected = [] if endpoint.id in PUBLIC else allowed
+    if endpoint.id == "searchExecutions":  # see `test_auth_result_ids.py`
+        expected = ["submit", *expected]
     assert [role for one in documented for role in one.get("apiKey", ())] == expected
 
 
