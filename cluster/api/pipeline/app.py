@@ -102,6 +102,12 @@ class GroupAccess:
         """
         return str(self.applied_index())
 
+    def disk_full_error(self, route: Route) -> DiskFull | None:
+        """Return the error for a write while there is no leader, if this node lacks the space."""
+        if route.write and self.forwarder.leader_url() is None and not self.has_space():
+            return DiskFull("this node is low on disk space and no other node is the leader")
+        return None
+
     async def forward(self, route: Route, request: Request) -> Response:
         """Return the leader's response, or raise the error to respond with."""
         if HOPS.lower() in request.headers:
@@ -110,8 +116,8 @@ class GroupAccess:
                 retry_after_ms=ELECTION_MS,
                 leader=self.forwarder.leader_url() or "",
             )
-        if route.write and self.forwarder.leader_url() is None and not self.has_space():
-            raise DiskFull("this node is low on disk space and no other node is the leader")
+        if (full := self.disk_full_error(route)) is not None:
+            raise full
         response = await self.forwarder.forward(request, write=route.write)
         if leader := self.forwarder.leader_url():
             response.headers[LEADER] = leader
@@ -374,6 +380,9 @@ class RequestTask(PendingResponse, Watcher):
         try:
             await checking
             self._checked = True
+        except Unavailable as error:  # no leader has confirmed the key, maybe for lack of space
+            full = self._route and self._application.group.disk_full_error(self._route)
+            self._rendered = self._application.error_response(self.request, full or error)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._rendered = self._application.error_response(self.request, error)
 

@@ -40,6 +40,17 @@ async def test_new_api_key_works_immediately_on_a_lagging_node():
 
 
 @virtual
+async def test_write_with_a_replicated_api_key_gets_507_while_all_disks_are_full():
+    nodes, follower = await three_nodes()
+    key = await nodes.create_key("app", "submit")
+    for member in nodes.members.values():
+        member.disk.capacity = member.disk.used
+    await asyncio.sleep(MAX_AGE_S + 5)
+    assert (await nodes.ask(key, "POST", "/v1/jobs", {}, node=follower)).status == 507
+    assert (await nodes.ask(key, "GET", "/v1/jobs/1", node=follower)).status == 503
+
+
+@virtual
 async def test_partitioned_node_stops_accepting_replicated_api_keys():
     nodes, follower = await three_nodes()
     key = await nodes.create_key("k", "read")
