@@ -17,8 +17,8 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
 
 from support import patient_nodes, phases
+from support.real_clusters import RealCluster
 from timeball.cluster.dev import local_cluster
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytest_plugins = ["support.fixtures", "support.forked_nodes"]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
@@ -159,12 +159,12 @@ def real_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    """Three started nodes, for tests that end none of them. Each test uses queues of its own.
+async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[RealCluster]:
+    """Three secured nodes, for tests that end none of them. Each test uses queues of its own.
 
     Tests that use it run in the session's loop: `pytest.mark.asyncio(loop_scope="session")`.
     """
-    cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("cluster"))
+    cluster = RealCluster.in_directory(tmp_path_factory.mktemp("cluster"))
     async with cluster:
         yield cluster
     for name in cluster.names:

@@ -77,3 +77,10 @@ def test_repository_contains_no_large_or_binary_file() -> None:
 def test_child_interpreters_do_not_import_from_the_working_directory() -> None:
     unsafe = re.compile(r'sys\.executable,\s*"-[mc]"')
     assert [path for path in SOURCES if unsafe.search(path.read_text())] == []
+
+
+def test_real_nodes_are_secured_unless_a_test_says_otherwise() -> None:
+    """`RealCluster` is secured by default. The product's `LocalCluster` and benchmarks are not."""
+    unstated = re.compile(r"(LocalCluster\.in_directory|runner\.cluster)\((?!.*secure=)")
+    paths = [path for path in TESTS if {"integration", "support"} & set(path.parts)]
+    assert [x for x in paths if x.parent.name != "bench" and unstated.search(x.read_text())] == []

@@ -1,8 +1,13 @@
 """TLS configurations for tests, and certificates as other tools would issue them."""
 
+import atexit
 import contextlib
+import shutil
 import ssl
+import tempfile
 from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -10,7 +15,40 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from timeball.cluster.config import load_settings
 from timeball.cluster.tls import pem
-from timeball.cluster.tls.authority import Authority, create_certificates
+from timeball.cluster.tls.authority import Authority, create_certificates, default_ca_key
+
+_shared_authority = cache(Authority.create)
+_issued = {}
+"""Certificates and keys from the shared CA, by the names of cluster and node."""
+
+
+@cache
+def shared_ca_file():
+    """Return the certificate of the CA that all secured test clusters of this process share."""
+    directory = Path(tempfile.mkdtemp(prefix="timeball-ca-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    (directory / "ca.pem").write_bytes(pem.certificates_pem([_shared_authority().certificate]))
+    return directory / "ca.pem"
+
+
+@cache
+def trusting_context():
+    """Return a client's context that trusts the shared CA."""
+    return ssl.create_default_context(cafile=shared_ca_file())
+
+
+def install_shared_certificates(settings):
+    """Write the shared CA and a certificate for each node. All nodes must be on loopback."""
+    authority = _shared_authority()
+    for node in settings.nodes:
+        if (names := (settings.name, node.name)) not in _issued:
+            _issued[names] = authority.issue(settings.name, node)
+        files = settings.tls_files(node.name)
+        files.cert_file.parent.mkdir(exist_ok=True)
+        install(settings, node.name, *_issued[names])
+        files.key_file.chmod(pem.PRIVATE_MODE)
+    shutil.copy(shared_ca_file(), files.ca_file)
+    default_ca_key(files.ca_file).write_bytes(pem.key_pem(authority.key))
 
 
 def tls_settings(directory, *, mode="require", cluster="test", certificates=True):

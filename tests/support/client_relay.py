@@ -13,6 +13,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from support.certificates import trusting_context
+
 CERTIFICATE = Path(__file__).with_name("loopback.pem")
 
 
@@ -41,7 +43,8 @@ class Exchange(BaseHTTPRequestHandler):
         relay = self.server
         if not self.path.startswith(relay.prefix + "/v1/"):
             return b"HTTP/1.1 404 Not Found\r\n", b"no such location"
-        node = http.client.HTTPConnection(urlsplit(relay.upstream).netloc, timeout=60)
+        address = urlsplit(relay.upstream).netloc
+        node = http.client.HTTPSConnection(address, timeout=60, context=trusting_context())
         with contextlib.closing(node):
             path = self.path.removeprefix(relay.prefix)
             node.request(self.command, path, self.body or None, dict(self.headers))

@@ -22,7 +22,8 @@ import aiohttp
 import msgspec
 import pytest
 
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import ADMIN
+from support.real_clusters import RealCluster
 
 _DOCUMENTED = Path(__file__).parents[3] / "docs/reference/protocol/durable-tasks.md"
 TRANSCRIPTS = [*sorted(Path(__file__).parent.glob("*.txt")), _DOCUMENTED]
@@ -156,12 +157,12 @@ class Conversation:
 @pytest.mark.parametrize("form", ["json", "msgpack"])
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 async def test_recorded_http_transcript_replays_with_the_same_responses(
-    shared_cluster: LocalCluster, path: Path, form: str, asked: str
+    shared_cluster: RealCluster, path: Path, form: str, asked: str
 ) -> None:
     leader = await shared_cluster.leader()
     follower = next(name for name in shared_cluster.names if name != leader)
     url = shared_cluster.url(leader if asked == "leader" else follower)
-    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30)) as session:
+    async with ADMIN.session(timeout=aiohttp.ClientTimeout(total=30)) as session:
         conversation = Conversation(session, url, form)
         for exchange in read(path):
             fresh = "min_index=" in exchange.path or "consistency=" in exchange.path

@@ -8,9 +8,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from support.real_clusters import RealCluster
 from timeball.client import Client, Unauthenticated
 from timeball.client.cli.app import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 
 async def apikey(cluster, key, *arguments, code=0):
@@ -37,7 +37,7 @@ async def roll_out_admin_key(cluster, original, client):
 
 
 async def test_keys_are_turned_on_node_by_node_and_a_lost_admin_key_is_replaced(tmp_path):
-    cluster = LocalCluster.in_directory(tmp_path)
+    cluster = RealCluster.in_directory(tmp_path, secure=False)
     original = cluster.config_of("a").read_text()
     async with cluster:
         arguments = ("--name", "app", "--role", "submit", "--queue", "mail*", "--expires", "90d")

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from timeball.client import Client, Debounce, Worker, task
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import DEVELOPER, real_worker
+from support.real_clusters import RealCluster
+from timeball.client import Debounce, task
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 SUBMITS = 1_000
@@ -23,10 +24,10 @@ async def test_a_thousand_debounced_submits_across_a_failover_give_one_run(tmp_p
         runs.append(version)
         return version
 
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls, timeout_ms=60_000) as client:
+    cluster = RealCluster.in_directory(tmp_path)
+    async with cluster, DEVELOPER.client(cluster.urls, timeout_ms=60_000) as client:
         leader = await cluster.leader()
-        async with Worker(client, tasks=[reindex]):
+        async with real_worker(client, tasks=[reindex]):
             submits = [asyncio.create_task(reindex.submit(client, n)) for n in range(SUBMITS - 1)]
             await submits[SUBMITS // 10]
             await cluster.kill(leader)

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client, Event, EventsGone, Success, SyncClient
+from support.api_keys import READER, TESTER
+from support.real_clusters import RealCluster
+from timeball.client import Client, Event, EventsGone, Success
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 JOBS = 300
 
@@ -35,13 +36,13 @@ def places(events: list[Event]) -> list[tuple[int, ...]]:
 
 
 async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_path: Path) -> None:
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls) as client:
+    cluster = RealCluster.in_directory(tmp_path)
+    async with cluster, TESTER.client(cluster.urls) as client:
         leader = await cluster.leader()
         follower = next(name for name in cluster.names if name != leader)
         # The stream starts at the follower, and must resume on the other node.
         urls = [cluster.url(follower)] + [u for u in cluster.urls if u != cluster.url(follower)]
-        async with Client(urls) as reader:
+        async with READER.client(urls) as reader:
             living = asyncio.create_task(lives(client))
             seen: list[Event] = []
             async with (
@@ -67,12 +68,12 @@ async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_pa
         last = seen[-1].id
         await cluster.start_node(follower)
         await client.create(queue="watched")
-        async with Client(cluster.url(await cluster.leader())) as one:
+        async with TESTER.client(cluster.url(await cluster.leader())) as one:
             replayed = [e async for e in one.events(after="oldest", queue="watched", follow=False)]
         assert replayed[: len(seen)] == seen
         async with (
             asyncio.timeout(30),
-            Client(cluster.url(follower)) as other,
+            TESTER.client(cluster.url(follower)) as other,
             aclosing(other.events(after=last, queue="watched")) as events,
         ):
             assert (await anext(events)).id == replayed[-1].id
@@ -82,8 +83,8 @@ async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limi
     tmp_path: Path,
 ) -> None:
     process = {"event_history": 5, "event_streams": 1}
-    cluster = LocalCluster.in_directory(tmp_path, process=process)
-    async with cluster, Client(cluster.urls) as client:
+    cluster = RealCluster.in_directory(tmp_path, process=process)
+    async with cluster, TESTER.client(cluster.urls) as client:
         await cluster.leader()
         for _ in range(10):
             await client.create()
@@ -95,12 +96,15 @@ async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limi
         leader = cluster.url(await cluster.leader())
 
         def follow() -> list[str]:
-            with SyncClient(leader) as sync:
+            with TESTER.sync_client(leader) as sync:
                 return [e.type for e in sync.events(after="oldest", follow=False)]
 
         assert (await asyncio.to_thread(follow))[-1] == "execution.created"
         printed = await asyncio.to_thread(
-            CliRunner().invoke, main, ["events", "--url", leader, "--type", "execution.created"]
+            CliRunner().invoke,
+            main,
+            ["events", "--type", "execution.created"],
+            env=READER.variables(leader),
         )
         assert printed.exit_code == 0, printed.output
         assert 1 <= len(printed.stdout.splitlines()) <= 5

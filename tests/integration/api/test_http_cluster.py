@@ -15,8 +15,11 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from support.api_keys import ADMIN, APP, ON_CALL, TESTER, WORKER
+from support.certificates import trusting_context
+from support.leaving import send_and_leave
+from support.real_clusters import RealCluster
 from timeball.client.messages import MAX_BODY_BYTES, MAX_PAYLOAD_BYTES
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -30,8 +33,7 @@ FAILURE_WINDOWS = Path(__file__).parents[3] / "docs" / "internals/failure-window
 @pytest_asyncio.fixture(loop_scope="session")
 async def session() -> AsyncIterator[aiohttp.ClientSession]:
     """A session with a single connection, so that a broken connection is noticed."""
-    connector = aiohttp.TCPConnector(limit=1)
-    async with aiohttp.ClientSession(connector=connector) as session:
+    async with TESTER.session(connections=1) as session:
         yield session
 
 
@@ -51,7 +53,7 @@ async def call(
         return answer.status, msgspec.json.decode(raw) if "json" in answer.content_type else raw
 
 
-async def digests(cluster: LocalCluster) -> set[str]:
+async def digests(cluster: RealCluster) -> set[str]:
     """The digests of all nodes once they have applied the same entries."""
     found: set[str] = set()
 
@@ -67,7 +69,7 @@ async def digests(cluster: LocalCluster) -> set[str]:
     return found
 
 
-async def roles(cluster: LocalCluster) -> tuple[str, list[str]]:
+async def roles(cluster: RealCluster) -> tuple[str, list[str]]:
     """The URL of the leader, and those of the others."""
     leader = await cluster.leader()
     return cluster.url(leader), [cluster.url(name) for name in cluster.names if name != leader]
@@ -142,7 +144,7 @@ BAD: list[tuple[str, bytes, dict[str, str], int, str]] = [
 @pytest_asyncio.fixture(loop_scope="session")
 async def idle_cluster(tmp_path):
     """The shared cluster's state changes by itself, as the leases of other tests expire."""
-    async with LocalCluster.in_directory(tmp_path, limits={"max_state_bytes": 10**9}) as cluster:
+    async with RealCluster.in_directory(tmp_path, limits={"max_state_bytes": 10**9}) as cluster:
 
         async def has_budget():  # the last thing that a new leader writes
             view = await cluster.view(await cluster.leader())
@@ -153,14 +155,15 @@ async def idle_cluster(tmp_path):
 
 
 async def test_invalid_input_is_rejected_with_the_field_name_and_changes_nothing(
-    idle_cluster: LocalCluster, session: aiohttp.ClientSession
+    idle_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     before = await digests(idle_cluster)
     assert len(before) == 1
     leader, others = await roles(idle_cluster)
     for url in (leader, others[0]):
         for path, body, headers, status, field in BAD:
-            async with session.post(url + path, data=io.BytesIO(body), headers=headers) as answer:
+            sent = headers | (ON_CALL if path.startswith("/v1/dead") else WORKER).headers
+            async with session.post(url + path, data=io.BytesIO(body), headers=sent) as answer:
                 raw = await answer.read()
                 assert answer.status == status, (path, body[:80], raw[:200])
                 form = "msgpack" if headers is PACK else "json"
@@ -176,7 +179,7 @@ async def test_invalid_input_is_rejected_with_the_field_name_and_changes_nothing
 
 
 async def test_unknown_media_types_routes_and_methods_get_problem_responses(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     url = shared_cluster.urls[0]
     for method, path, headers, status in [
@@ -192,23 +195,23 @@ async def test_unknown_media_types_routes_and_methods_get_problem_responses(
             assert msgspec.json.decode(await answer.read())["status"] == status
 
 
-async def test_oversized_body_is_rejected_before_it_is_sent(shared_cluster: LocalCluster) -> None:
+async def test_oversized_body_is_rejected_before_it_is_sent(shared_cluster: RealCluster) -> None:
     node = shared_cluster.settings.nodes[0].http
     for head in (
         f"POST /v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n",
         "POST /v1/jobs HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
         f"Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n",
     ):
-        reader, writer = await asyncio.open_connection(node.host, node.port)
+        reader, writer = await asyncio.open_connection(node.host, node.port, ssl=trusting_context())
         writer.write(head.encode())
         status = await asyncio.wait_for(reader.readline(), LIMIT_S)
         assert status.startswith(b"HTTP/1.1 413")
         writer.close()
 
 
-async def test_oversized_chunked_body_is_cut_off(shared_cluster: LocalCluster) -> None:
+async def test_oversized_chunked_body_is_cut_off(shared_cluster: RealCluster) -> None:
     node = shared_cluster.settings.nodes[0].http
-    reader, writer = await asyncio.open_connection(node.host, node.port)
+    reader, writer = await asyncio.open_connection(node.host, node.port, ssl=trusting_context())
     writer.write(b"POST /v1/jobs HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
     chunk = b"10000\r\n" + b"x" * 0x10000 + b"\r\n"
 
@@ -225,14 +228,15 @@ async def test_oversized_chunked_body_is_cut_off(shared_cluster: LocalCluster) -
 
 
 async def test_expect_header_gets_100_continue_before_the_body_is_sent(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     node = shared_cluster.settings.nodes[0].http
-    reader, writer = await asyncio.open_connection(node.host, node.port)
+    reader, writer = await asyncio.open_connection(node.host, node.port, ssl=trusting_context())
     body = b'{"queue": "expected", "schedule": {"type": "after", "delay_ms": 3600000}}'
     writer.write(
         b"POST /v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
-        b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
+        b"%sExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
+        % (APP.header_line.encode(), len(body))
     )
     assert (await asyncio.wait_for(reader.readline(), LIMIT_S)) == b"HTTP/1.1 100 Continue\r\n"
     assert await reader.readline() == b"\r\n"
@@ -242,7 +246,7 @@ async def test_expect_header_gets_100_continue_before_the_body_is_sent(
 
 
 async def test_follower_forwards_a_request_but_never_an_already_forwarded_one(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, others = await roles(shared_cluster)
     job = {"queue": "hops", "schedule": {"type": "after", "delay_ms": 3_600_000}}
@@ -260,7 +264,7 @@ async def test_follower_forwards_a_request_but_never_an_already_forwarded_one(
 
 
 async def test_every_node_serves_reads_of_its_own_state(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, others = await roles(shared_cluster)
     job = {"queue": "reads", "schedule": {"type": "after", "delay_ms": 3_600_000}}
@@ -278,7 +282,7 @@ async def test_every_node_serves_reads_of_its_own_state(
 
 
 async def test_large_batch_is_created_in_order_and_listed_in_several_pages(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)
     jobs = [
@@ -310,10 +314,10 @@ async def test_large_batch_is_created_in_order_and_listed_in_several_pages(
         await call(session, "DELETE", f"{leader}/v1/jobs/{job_id}")
 
 
-async def test_parallel_creates_with_one_key_make_one_job(shared_cluster: LocalCluster) -> None:
+async def test_parallel_creates_with_one_key_make_one_job(shared_cluster: RealCluster) -> None:
     """No node fails here; `test_cluster_failures` kills the leader in the middle."""
     job = {"queue": "one-key", "payload": {"n": 1}, "idempotency_key": "only-one"}
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         answers = await asyncio.gather(
             *(
                 call(session, "POST", f"{shared_cluster.urls[place % 3]}/v1/jobs", job)
@@ -325,7 +329,7 @@ async def test_parallel_creates_with_one_key_make_one_job(shared_cluster: LocalC
     assert len({answer["job_id"] for _, answer in answers}) == 1
 
 
-async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: LocalCluster) -> None:
+async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: RealCluster) -> None:
     """Pollers keep disconnecting while jobs arrive; no attempt is used up."""
     leader, others = await roles(shared_cluster)
     stop = asyncio.Event()
@@ -333,36 +337,24 @@ async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: LocalCl
 
     async def hang_up_again_and_again(place: int) -> None:
         nonlocal hung_up
-        host, port = (leader, *others)[place % 3].removeprefix("http://").split(":")
+        port = int((leader, *others)[place % 3].rpartition(":")[2])
         body = b'{"queue": "hang-up", "worker": "ghost", "wait_ms": 30000, "lease_ms": 600000}'
-        request = (
-            b"POST /v1/claims HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
-            b"Content-Length: %d\r\n\r\n" % len(body)
-        ) + body
+        leaving = {"reset": place % 2 == 1, "after_s": 0.001 * (place % 7)}
         while not stop.is_set():
-            _, writer = await asyncio.open_connection(host, int(port))
-            # The poller must not read, or it would consume a timely response.
-            writer.transport.pause_reading()
-            writer.write(request)
-            await writer.drain()
-            await asyncio.sleep(0.001 * (place % 7))
-            if place % 2:
-                writer.transport.abort()
-            else:
-                writer.close()
+            # The event loop's TLS would read a timely response, which then counts as delivered.
+            await asyncio.to_thread(send_and_leave, port, "/v1/claims", body, **leaving)
             hung_up += 1
 
     ghosts = [asyncio.ensure_future(hang_up_again_and_again(place)) for place in range(12)]
     created = 0
-    async with aiohttp.ClientSession() as session:
-        while created < 300:
+    async with TESTER.session() as session:
+        while created < 300 or hung_up <= 100:
             jobs = {"jobs": [{"queue": "hang-up"}] * 5}
             status, _ = await call(session, "POST", f"{leader}/v1/jobs/batch", jobs)
             assert status == 200
             created += 5
         stop.set()
         await asyncio.gather(*ghosts)
-        assert hung_up > 100
 
         async def nothing_is_leased() -> bool:
             view = await shared_cluster.view(await shared_cluster.leader())
@@ -386,9 +378,9 @@ async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: LocalCl
             await call(session, "POST", f"{leader}/v1/executions/complete", {"items": items})
 
 
-async def test_long_poll_returns_when_a_job_arrives(shared_cluster: LocalCluster) -> None:
+async def test_long_poll_returns_when_a_job_arrives(shared_cluster: RealCluster) -> None:
     leader, others = await roles(shared_cluster)
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         # A queue can be looked at from its first job on.
         later = {"type": "after", "delay_ms": 3_600_000}
         await call(session, "POST", f"{leader}/v1/jobs", {"queue": "poll", "schedule": later})
@@ -409,7 +401,7 @@ async def test_long_poll_returns_when_a_job_arrives(shared_cluster: LocalCluster
 
 
 async def test_metrics_endpoint_serves_every_documented_metric(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)
     for _ in range(2):
@@ -446,11 +438,11 @@ async def test_metrics_endpoint_serves_every_documented_metric(
 
 
 async def test_each_node_takes_a_snapshot_on_request(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     for name in shared_cluster.names:
         url = shared_cluster.url(name)
-        status, begun = await call(session, "POST", f"{url}/v1/cluster/snapshot")
+        status, begun = await call(session, "POST", f"{url}/v1/cluster/snapshot", **ADMIN.headers)
         assert (status, begun["node"]) == (202, name)
 
         async def durable(url: str = url, index: float = begun["index"]) -> bool:
@@ -466,7 +458,7 @@ async def test_each_node_takes_a_snapshot_on_request(
 
 
 async def test_metric_label_values_are_bounded(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)
     later = {"type": "after", "delay_ms": 3_600_000}

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-import aiohttp
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import ADMIN, DEVELOPER, READER, TESTER
+from support.certificates import trusting_context
+from support.real_clusters import RealCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30
@@ -37,11 +38,13 @@ class Wire:
         self.url, self.reader, self.writer = url, reader, writer
         self.queue = f"conformance-{uuid.uuid4().hex}"
 
-    def send(self, line, *headers, body=None):
+    def send(self, line, *headers, body=None, key=TESTER):
         raw = b"" if body is None else json.dumps(body).encode()
         if raw:
             headers += ("Content-Type: application/json", f"Content-Length: {len(raw)}")
-        head = "\r\n".join([f"{line} HTTP/1.1", "Host: node", *headers, "", ""])
+        head = "\r\n".join(
+            [f"{line} HTTP/1.1", "Host: node", key.header_line.strip(), *headers, "", ""]
+        )
         self.writer.write(head.encode() + raw)
 
     async def read(self):
@@ -51,24 +54,39 @@ class Wire:
             raw = await self.reader.readexactly(int(headers["Content-Length"]))
         return Reply(int(first.split()[1]), headers, raw)
 
-    async def ask(self, line, *headers, body=None):
-        self.send(line, *headers, body=body)
+    async def ask(self, line, *headers, **options):
+        self.send(line, *headers, **options)
         return await self.read()
 
     async def create(self, *headers, **fields):
         return await self.ask("POST /v1/jobs", *headers, body={"queue": self.queue, **fields})
 
 
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def open_cluster(tmp_path_factory):
+    """A client can half-close only a connection without TLS."""
+    async with RealCluster.in_directory(tmp_path_factory.mktemp("open"), secure=False) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(request):
+    is_plain = "open_cluster" in request.fixturenames
+    return request.getfixturevalue("open_cluster" if is_plain else "shared_cluster")
+
+
 @pytest_asyncio.fixture(loop_scope="session", params=["leader", "follower"])
-async def connect(request, shared_cluster):
-    leader = await shared_cluster.leader()
-    followers = [name for name in shared_cluster.names if name != leader]
-    url = shared_cluster.url(leader if request.param == "leader" else followers[0])
+async def connect(request, cluster):
+    leader = await cluster.leader()
+    followers = [name for name in cluster.names if name != leader]
+    url = cluster.url(leader if request.param == "leader" else followers[0])
+    context = cluster.ca_file and trusting_context()
     wires = []
 
     async def open_wire():
         address = urlsplit(url)
-        wires.append(Wire(url, *await asyncio.open_connection(address.hostname, address.port)))
+        streams = await asyncio.open_connection(address.hostname, address.port, ssl=context)
+        wires.append(Wire(url, *streams))
         return wires[-1]
 
     yield open_wire
@@ -108,6 +126,7 @@ async def test_request_target_in_absolute_form_is_routed(connect):
 
 
 @pytest.mark.parametrize("headers", [(), ("Connection: close",)])
+@pytest.mark.usefixtures("open_cluster")
 async def test_a_post_followed_by_a_half_close_is_answered(connect, headers):
     wire = await connect()
     wire.send("POST /v1/jobs", *headers, body={"queue": wire.queue})
@@ -116,6 +135,7 @@ async def test_a_post_followed_by_a_half_close_is_answered(connect, headers):
     assert await asyncio.wait_for(wire.reader.read(), LIMIT_S) == b""
 
 
+@pytest.mark.usefixtures("open_cluster")
 async def test_a_claim_followed_by_a_half_close_is_refused_and_leaves_no_lease(connect):
     gone, wire = await connect(), await connect()
     claim = {"queue": wire.queue, "worker": "w", "wait_ms": 20_000, "lease_ms": 600_000}
@@ -142,24 +162,24 @@ async def test_h2c_upgrade_offer_leaves_the_connection_open(connect):
 async def test_etags_differ_with_the_representation_and_each_matches_its_version(connect, resource):
     wire = await connect()
     job = (await wire.create(schedule={"type": "cron", "expression": "@yearly"})).body["job_id"]
-    path, change = f"/v1/jobs/{job}", {"priority": 1}
+    path, change = f"/v1/jobs/{job}", {"body": {"priority": 1}}
     if resource == "queue":
-        path, change = f"/v1/queues/{wire.queue}", {"max_concurrency": 3}
+        path, change = f"/v1/queues/{wire.queue}", {"body": {"max_concurrency": 3}, "key": ADMIN}
     get = f"GET {path}?consistency=strong"
     replies = [await wire.ask(get), await wire.ask(get, "Accept: application/msgpack")]
     await wire.ask(f"POST /v1/jobs/{job}/trigger")
     replies.append(await wire.ask(get))
     tags = [reply.headers["ETag"] for reply in replies]
     assert len(set(tags)) == 3
-    assert (await wire.ask(f"PATCH {path}", f"If-Match: {tags[1]}", body=change)).status == 200
-    stale = await wire.ask(f"PATCH {path}", f"If-Match: {', '.join(tags)}", body=change)
+    assert (await wire.ask(f"PATCH {path}", f"If-Match: {tags[1]}", **change)).status == 200
+    stale = await wire.ask(f"PATCH {path}", f"If-Match: {', '.join(tags)}", **change)
     assert stale.status == 412
     for reply in [*replies, stale]:
         assert "Accept" in reply.headers["Vary"].split(", ")
 
 
 async def test_event_source_resumes_after_a_quorum_outage(tmp_path: Path):
-    async with LocalCluster.in_directory(tmp_path) as cluster, aiohttp.ClientSession() as session:
+    async with RealCluster.in_directory(tmp_path) as cluster, DEVELOPER.session() as session:
         url = cluster.url("a")
 
         async def create():
@@ -175,7 +195,7 @@ async def test_event_source_resumes_after_a_quorum_outage(tmp_path: Path):
             if await cluster.view("a") is not None:
                 break
             await asyncio.sleep(0.05)
-        headers = {"Accept": "text/event-stream", "Last-Event-ID": last_id}
+        headers = {"Accept": "text/event-stream", "Last-Event-ID": last_id, **READER.headers}
         async with session.get(f"{url}/v1/events", headers=headers) as response:
             assert (response.status, response.content_type) == (200, "text/event-stream")
             assert re.findall(r"^id: (.*)$", await response.text(), re.MULTILINE) == [last_id]

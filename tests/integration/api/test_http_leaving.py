@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import msgspec
 import pytest
 
+from support.api_keys import APP, READER, TESTER
 from support.leaving import send_and_leave
+from support.real_clusters import RealCluster
 from timeball.client import Client, NewJob, OutcomeUnknown, Unavailable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Success
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -30,7 +30,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 
 async def post(url: str, body: object) -> tuple[int, Any]:
-    async with aiohttp.ClientSession() as session, session.post(url, json=body) as answer:
+    async with TESTER.session() as session, session.post(url, json=body) as answer:
         return answer.status, await answer.json(content_type=None)
 
 
@@ -38,7 +38,7 @@ async def test_request_of_a_disconnecting_client_is_applied_fully_or_not_at_all(
     tmp_path: Path,
 ) -> None:
     """Creates, claims and completions in batches of three, whose clients leave at any moment."""
-    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with RealCluster.in_directory(tmp_path) as cluster, TESTER.client(cluster.urls) as client:
         ports = [node.http.port for node in cluster.settings.nodes]
         batch = msgspec.json.encode({"jobs": [NewJob(queue="left")] * 3})
         poll = msgspec.json.encode(
@@ -93,11 +93,11 @@ async def test_calls_without_a_leader_fail_by_their_deadline_after_few_retries(
     tmp_path: Path,
 ) -> None:
     """500 clients against one node of three, which knows no leader for ten seconds."""
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         left, *others = cluster.names
         for name in others:
             await cluster.kill(name)
-        clients = [Client(cluster.urls, timeout_ms=10_000) for _ in range(500)]
+        clients = [APP.client(cluster.urls, timeout_ms=10_000) for _ in range(500)]
         try:
 
             async def create(client: Client) -> TimeballError | None:
@@ -117,7 +117,7 @@ async def test_calls_without_a_leader_fail_by_their_deadline_after_few_retries(
             # The last attempt was cut off by the deadline, and may have been applied.
             assert {type(error) for error in errors} <= {Unavailable, OutcomeUnknown}
             metrics = f"{cluster.url(left)}/metrics"
-            async with aiohttp.ClientSession() as session, session.get(metrics) as answer:
+            async with READER.session() as session, session.get(metrics) as answer:
                 lines = (await answer.text()).splitlines()
             asked = sum(
                 float(line.rpartition(" ")[2])
@@ -128,7 +128,10 @@ async def test_calls_without_a_leader_fail_by_their_deadline_after_few_retries(
             for name in others:
                 await cluster.start_node(name)
             await cluster.wait_ready()
-            assert await asyncio.gather(*map(create, clients)) == [None] * 500
+            for start in range(0, 500, 50):  # 500 TLS handshakes at once can outlast the deadline
+                assert (
+                    await asyncio.gather(*map(create, clients[start : start + 50])) == [None] * 50
+                )
         finally:
             for client in clients:
                 await client.close()

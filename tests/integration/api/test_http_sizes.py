@@ -16,13 +16,15 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from support.api_keys import APP, TESTER
+from support.certificates import trusting_context
+from support.real_clusters import RealCluster
 from timeball.client.messages import (
     MAX_BODY_BYTES,
     MAX_ERROR_MESSAGE,
     MAX_ERROR_TYPE,
     MAX_PAYLOAD_BYTES,
 )
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -36,7 +38,7 @@ LATER = b'"schedule": {"type": "after", "delay_ms": 3600000}'
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def session() -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(headers=JSON) as session:
+    async with TESTER.session(headers=JSON) as session:
         yield session
 
 
@@ -56,7 +58,7 @@ async def post(
 
 @pytest.mark.parametrize("length", [True, False], ids=["length", "chunks"])
 async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession, length: bool
+    shared_cluster: RealCluster, session: aiohttp.ClientSession, length: bool
 ) -> None:
     for size, status in [
         (MAX_PAYLOAD_BYTES - 1, 201),
@@ -76,7 +78,7 @@ async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
 
 
 async def test_batch_over_the_body_size_limit_is_rejected_with_413(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     job = b'{"queue": "sizes", "payload": "%s", %s}' % (b"x" * 40 * KIB, LATER)
     body = b'{"jobs": [%s]}' % b", ".join([job] * 500)
@@ -89,13 +91,13 @@ async def test_batch_over_the_body_size_limit_is_rejected_with_413(
 def head(length: int | None, *more: str) -> bytes:
     framing = "Transfer-Encoding: chunked" if length is None else f"Content-Length: {length}"
     lines = ("POST /v1/jobs HTTP/1.1", "Host: x", "Content-Type: application/json", framing, *more)
-    return ("\r\n".join(lines) + "\r\n\r\n").encode()
+    return ("\r\n".join([*lines, APP.header_line]) + "\r\n").encode()
 
 
-async def speak(cluster: LocalCluster, url: str, *sent: bytes) -> tuple[int, dict[str, str], bytes]:
+async def speak(cluster: RealCluster, url: str, *sent: bytes) -> tuple[int, dict[str, str], bytes]:
     """Send raw bytes and read one response. The server may close the connection meanwhile."""
-    host, port = url.removeprefix("http://").split(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
+    host, port = url.removeprefix("https://").split(":")
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=trusting_context())
 
     async def send() -> None:
         for part in sent:
@@ -116,7 +118,7 @@ async def speak(cluster: LocalCluster, url: str, *sent: bytes) -> tuple[int, dic
 
 
 async def test_oversized_content_length_is_rejected_without_reading_the_body(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     for size in (MAX_BODY_BYTES + 1, 64 * MIB, 2**63):
         for more in ((), ("Expect: 100-continue",)):
@@ -128,7 +130,7 @@ async def test_oversized_content_length_is_rejected_without_reading_the_body(
 
 
 async def test_chunked_body_is_cut_off_with_413_at_the_size_limit(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     chunk = b"10000\r\n" + b"x" * 0x10000 + b"\r\n"
     for url in shared_cluster.urls:
@@ -145,7 +147,7 @@ async def test_chunked_body_is_cut_off_with_413_at_the_size_limit(
     ids=["less", "more"],
 )
 async def test_content_length_that_does_not_match_the_body_gives_400(
-    shared_cluster: LocalCluster, announced: Any, field: str
+    shared_cluster: RealCluster, announced: Any, field: str
 ) -> None:
     """Too short: the body ends inside its document. Too long: it takes in the next request."""
     body = b'{"queue": "sizes", %s}' % LATER
@@ -158,7 +160,7 @@ async def test_content_length_that_does_not_match_the_body_gives_400(
 
 @pytest.mark.parametrize("framing", ["-1", "1e3", "0x10", "1, 2", "99999999999999999999999"])
 async def test_malformed_content_length_gives_400(
-    shared_cluster: LocalCluster, framing: str
+    shared_cluster: RealCluster, framing: str
 ) -> None:
     raw = head(0).replace(b"Content-Length: 0", f"Content-Length: {framing}".encode())
     status, headers, body = await speak(shared_cluster, shared_cluster.urls[0], raw)
@@ -167,7 +169,7 @@ async def test_malformed_content_length_gives_400(
 
 
 async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     url = shared_cluster.urls[0]
 
@@ -201,14 +203,14 @@ async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated
     assert first["message"] == "m" * (MAX_ERROR_MESSAGE - 4) + " […]"
 
 
-async def applied_index(cluster: LocalCluster) -> int:
+async def applied_index(cluster: RealCluster) -> int:
     view = await cluster.view(await cluster.leader())
     assert view is not None
     return view.applied_index
 
 
 async def test_claim_response_through_a_follower_is_limited_in_bytes(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     leader = await shared_cluster.leader()
     url = next(shared_cluster.url(name) for name in shared_cluster.names if name != leader)

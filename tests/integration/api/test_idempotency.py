@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from timeball.client import Client, DuplicateJob, Idempotency
+from support.api_keys import DEVELOPER
+from support.real_clusters import RealCluster
+from timeball.client import DuplicateJob, Idempotency
 from timeball.client.messages import After
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LATER = After(delay_ms=3_600_000)
@@ -24,9 +25,9 @@ async def test_idempotent_creates_make_one_job_each_when_the_leader_is_killed(
     tmp_path: Path,
 ) -> None:
     """With a key and without: the library makes a request id for every create."""
-    cluster = LocalCluster.in_directory(tmp_path)
+    cluster = RealCluster.in_directory(tmp_path)
     answered: dict[tuple[str, int, int], str] = {}
-    async with cluster, Client(cluster.urls, timeout_ms=60_000) as client:
+    async with cluster, DEVELOPER.client(cluster.urls, timeout_ms=60_000) as client:
 
         async def create(kind: str, number: int, part: int) -> None:
             key = None if kind == "none" else f"{kind}-{number}-{part}"

@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import msgspec
 import pytest
 
+from support.api_keys import WORKER
 from support.leaving import send_and_leave
+from support.real_clusters import RealCluster
 from timeball.client import Client
 from timeball.client.messages import Hold, Success
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -63,7 +63,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 
 async def post(url: str, body: object) -> tuple[int, Any]:
-    async with aiohttp.ClientSession() as session, session.post(url, json=body) as answer:
+    async with WORKER.session() as session, session.post(url, json=body) as answer:
         return answer.status, await answer.json(content_type=None)
 
 
@@ -76,7 +76,7 @@ async def test_requests_with_an_expired_lease_are_rejected_and_change_nothing(
     tmp_path: Path,
 ) -> None:
     """Its lease ran out and another worker holds the execution; tokens rise over a fail-over."""
-    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with RealCluster.in_directory(tmp_path) as cluster, WORKER.client(cluster.urls) as client:
         await client.create(queue="zombies")
         first = await claim(client, "zombies", lease_ms=500)
         second = await claim(client, "zombies", lease_ms=LONG_LEASE_MS)
@@ -112,8 +112,8 @@ async def test_completion_with_a_lost_response_can_be_retried_on_any_node(
 ) -> None:
     """Retry after a lost response, then with another result, then after retention drops it."""
     limits = {"keep_finished": 1}
-    cluster = LocalCluster.in_directory(tmp_path, limits=limits)
-    async with cluster, Client(cluster.urls, read_your_writes=True) as client:
+    cluster = RealCluster.in_directory(tmp_path, limits=limits)
+    async with cluster, WORKER.client(cluster.urls, read_your_writes=True) as client:
         for node in (
             cluster.settings.nodes
         ):  # one of them is the leader, and the others forward the request
@@ -146,12 +146,13 @@ async def test_completion_with_a_lost_response_can_be_retried_on_any_node(
 
 
 async def test_job_of_a_worker_killed_after_its_claim_is_redelivered_on_lease_expiry(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
-    async with Client(shared_cluster.urls) as client:
+    async with WORKER.client(shared_cluster.urls) as client:
         worker = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", CLAIMS_THEN_HANGS, ",".join(shared_cluster.urls), "killed"),
             stdout=asyncio.subprocess.PIPE,
+            env=WORKER.environment(shared_cluster.urls),
         )
         assert worker.stdout is not None
         try:
@@ -170,14 +171,15 @@ async def test_job_of_a_worker_killed_after_its_claim_is_redelivered_on_lease_ex
 
 
 async def test_worker_stopped_during_a_long_poll_leaves_no_lease_behind(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     """SIGTERM, and work comes in that very moment: its lease would last ten minutes."""
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+    async with WORKER.client(shared_cluster.urls, read_your_writes=True) as client:
         for _ in range(5):
             worker = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-c", POLLS, ",".join(shared_cluster.urls), "ended"),
                 stdout=asyncio.subprocess.PIPE,
+                env=WORKER.environment(shared_cluster.urls),
             )
             assert worker.stdout is not None
             try:
@@ -212,7 +214,7 @@ async def test_worker_stopped_during_a_long_poll_leaves_no_lease_behind(
 
 @pytest.mark.parametrize("lease_ms", [3_600_001, 10 * 366 * 86_400_000, 499, True, "5000"])
 async def test_claim_with_a_lease_duration_out_of_range_is_rejected(
-    shared_cluster: LocalCluster, lease_ms: object
+    shared_cluster: RealCluster, lease_ms: object
 ) -> None:
     body = {"queue": "bounded", "worker": "w", "lease_ms": lease_ms}
     for url in shared_cluster.urls:
@@ -222,9 +224,9 @@ async def test_claim_with_a_lease_duration_out_of_range_is_rejected(
 
 
 async def test_attempt_ends_at_its_timeout_even_with_a_longer_lease(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+    async with WORKER.client(shared_cluster.urls, read_your_writes=True) as client:
         await client.create(queue="timed", timeout_ms=1_000)
         held = await claim(client, "timed", lease_ms=3_600_000)
         path = f"{shared_cluster.urls[0]}/v1/executions/{held.execution_id}/heartbeat"

@@ -36,10 +36,11 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
+from support.api_keys import ADMIN
+from support.real_clusters import RealCluster
 from timeball.client.messages import Problem
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.parsing.job_options import NO_EXPIRY
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 LARGE = "TIMEBALL_OPENAPI_EXAMPLES"
@@ -142,13 +143,15 @@ def unpack(ctx: schemathesis.DeserializationContext, response: schemathesis.Resp
 class Fuzzed:
     """The cluster, and resources for requests to refer to. Renewed for every operation."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: RealCluster) -> None:
         self.nodes, self.node = cluster.urls, cluster.names[0]
         self.names, first = cluster.names, cluster.settings.nodes[0]
         self.addresses = {"raft": str(first.raft), "http": str(first.http)}
         self.urls = itertools.cycle(self.nodes)
         self.session = requests.Session()
         self.session.trust_env = False  # looking for proxies takes longer than the request
+        self.session.headers.update(ADMIN.headers)
+        self.session.verify = str(cluster.ca_file)
         self.counts: Counter[tuple[str, int]] = Counter()
         self.asked_well: set[str] = set()
         self.paths: dict[str, list[str]] = {}
@@ -190,7 +193,13 @@ class Fuzzed:
     def _ask(self, case: schemathesis.Case, *, positive: bool) -> schemathesis.Response:
         """A node of a busy machine may be without a leader for a moment: then it says so."""
         for _ in range(REPEATS):
-            response = case.call(base_url=next(self.urls), session=self.session, timeout=ANSWER_S)
+            response = case.call(
+                next(self.urls),
+                self.session,
+                ADMIN.headers,
+                timeout=ANSWER_S,
+                verify=self.session.verify,
+            )
             if response.status_code != 503:
                 break
             case.validate_response(response, checks=AS_DESCRIBED)
@@ -385,7 +394,7 @@ def _mended(part: Any) -> Any:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def fuzzed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fuzzed]:
-    cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("fuzzed"))
+    cluster = RealCluster.in_directory(tmp_path_factory.mktemp("fuzzed"))
     async with cluster:
         await cluster.leader()
         for name in cluster.names:  # workflows need the latest level

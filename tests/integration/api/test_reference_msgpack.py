@@ -16,6 +16,9 @@ import msgpack
 import pytest
 import pytest_asyncio
 
+from support.api_keys import WORKER
+from support.certificates import trusting_context
+
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 MSGPACK = "application/msgpack"
@@ -47,8 +50,9 @@ async def request_to(shared_cluster):
     def exchange(method, path, body, accept):
         packed = body if body is None or isinstance(body, bytes) else msgpack.packb(body)
         headers = {"Accept": accept} | ({"Content-Type": MSGPACK} if packed else {})
-        with contextlib.closing(http.client.HTTPConnection(address.host, address.port)) as link:
-            link.request(method, path, packed, headers)
+        link = http.client.HTTPSConnection(address.host, address.port, context=trusting_context())
+        with contextlib.closing(link):
+            link.request(method, path, packed, headers | WORKER.headers)
             response = link.getresponse()
             media_type = response.headers.get_content_type()
             decode = msgpack.unpackb if media_type.endswith("msgpack") else json.loads

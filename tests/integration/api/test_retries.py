@@ -7,11 +7,11 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import aiohttp
 import pytest
 
-from timeball.client import Client, NewJob, NonRetryable, Retry, Worker
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import ADMIN, APP, DEVELOPER, WORKER, real_worker
+from support.real_clusters import RealCluster
+from timeball.client import NewJob, NonRetryable, Retry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -40,10 +40,10 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 @pytest.mark.parametrize("where", ["/v1/jobs", "/v1/jobs/batch"])
 async def test_max_attempts_must_be_an_integer_of_at_least_one(
-    shared_cluster: LocalCluster, where: str
+    shared_cluster: RealCluster, where: str
 ) -> None:
     prefix = "" if where == "/v1/jobs" else "jobs[0]."
-    async with aiohttp.ClientSession() as session, Client(shared_cluster.urls) as client:
+    async with APP.session() as session, DEVELOPER.client(shared_cluster.urls) as client:
         before = (await client.cluster(consistency="strong")).totals["created"]
         for wrong in (0, -1, True, False, "3", 2**31, 2**64, 1.0, 2.5, None):
             job = {"queue": "retr", "retry": {"max_attempts": wrong}}
@@ -64,14 +64,15 @@ async def test_job_that_kills_its_workers_is_dead_lettered_after_max_attempts(
     tmp_path: Path,
 ) -> None:
     """Three workers whose supervisors start them again; the other jobs go on meanwhile."""
-    cluster = LocalCluster.in_directory(tmp_path)
+    cluster = RealCluster.in_directory(tmp_path)
     deaths = 0
 
     async def supervise() -> None:
         nonlocal deaths
         while True:
             worker = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", LOST_WORKER, ",".join(cluster.urls))
+                *(sys.executable, "-c", LOST_WORKER, ",".join(cluster.urls)),
+                env=WORKER.environment(cluster.urls),
             )
             try:
                 assert await worker.wait() == 139
@@ -81,7 +82,7 @@ async def test_job_that_kills_its_workers_is_dead_lettered_after_max_attempts(
                     worker.kill()
                     await worker.wait()
 
-    async with cluster, Client(cluster.urls, read_your_writes=True) as client:
+    async with cluster, APP.client(cluster.urls, read_your_writes=True) as client:
         retry = Retry(max_attempts=5, initial_ms=50, backoff="fixed")
         killer = await client.create(queue="fatal", payload="kill", retry=retry)
         # Each of the five deaths takes an attempt of whatever that worker holds beside.
@@ -114,8 +115,8 @@ async def test_many_dead_letters_are_replayed_and_purged_by_failure_reason(
         if failing:
             raise NonRetryable("down") if context.payload % 2 else KeyError("wrong")
 
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls, read_your_writes=True) as client:
+    cluster = RealCluster.in_directory(tmp_path)
+    async with cluster, ADMIN.client(cluster.urls, read_your_writes=True) as client:
         retry = Retry(max_attempts=1)
         await client.create_many([NewJob(payload=number, retry=retry) for number in range(2_500)])
 
@@ -126,7 +127,7 @@ async def test_many_dead_letters_are_replayed_and_purged_by_failure_reason(
         async def reached(total: str, least: int) -> bool:
             return (await client.cluster()).totals[total] >= least
 
-        async with Worker(client, "default", handler, concurrency=500):
+        async with real_worker(client, "default", handler, concurrency=500):
             await until(lambda: reached("died", 2_500))
             letter = await anext(client.dead(error_type="KeyError", consistency="strong"))
             *before, last = letter.attempts  # a busy worker releases what it cannot start soon

@@ -11,7 +11,8 @@ import aiohttp
 import msgspec
 import pytest
 
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import WORKER
+from support.real_clusters import RealCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -27,7 +28,7 @@ async def ask(session: aiohttp.ClientSession, method: str, url: str, body: Any =
 
 
 async def test_job_cancelled_around_its_due_time_is_never_both_cancelled_and_delivered(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     """Each job is cancelled or delivered, and a `cancelled` response means no delivery."""
     rng = random.Random(10)
@@ -52,7 +53,7 @@ async def test_job_cancelled_around_its_due_time_is_never_both_cancelled_and_del
         answer = await ask(session, "DELETE", f"{rng.choice(urls)}/v1/jobs/{job_id}")
         said.setdefault(job_id, []).append(answer["status"])
 
-    async with aiohttp.ClientSession() as session:
+    async with WORKER.session() as session:
         answer = await ask(session, "POST", f"{urls[0]}/v1/jobs/batch", {"jobs": jobs})
         ids = [result["job_id"] for result in answer["results"]]
         workers = [asyncio.create_task(work(session, url)) for url in urls * 2]

@@ -13,7 +13,8 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import TESTER
+from support.real_clusters import RealCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -24,7 +25,7 @@ FAR = "2096-01-01T00:00:00Z"
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def session() -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         yield session
 
 
@@ -43,7 +44,7 @@ def put(name: str, interval_ms: int, **rest: Any) -> tuple[str, str, dict[str, A
 
 
 async def settled(
-    session: aiohttp.ClientSession, cluster: LocalCluster, job: str
+    session: aiohttp.ClientSession, cluster: RealCluster, job: str
 ) -> list[tuple[Any, Any]]:
     """The job and its executions as each node has them, once the pending one is planned."""
     async with asyncio.timeout(LIMIT_S):
@@ -61,7 +62,7 @@ async def settled(
 
 
 async def test_concurrent_puts_of_a_timetable_leave_one_pending_occurrence(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     rng = random.Random(6)
 
@@ -94,7 +95,7 @@ async def test_concurrent_puts_of_a_timetable_leave_one_pending_occurrence(
 
 
 async def test_timetable_name_can_be_reused_right_after_a_cancel(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     jobs = []
     for turn in range(20):
@@ -118,7 +119,7 @@ async def test_timetable_name_can_be_reused_right_after_a_cancel(
 
 
 async def test_occurrence_running_during_an_edit_is_retried_with_its_original_settings(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    shared_cluster: RealCluster, session: aiohttp.ClientSession
 ) -> None:
     one, two, three = shared_cluster.urls
     schedule = {"type": "every", "interval_ms": DAY_MS, "anchor": FAR}

@@ -1,24 +1,28 @@
 """Starts the programs of a user's application against the shared cluster."""
 
-import os
 import subprocess
 
 import pytest
 
+from support.api_keys import APP, WORKER
+
 
 @pytest.fixture
 def start(shared_cluster, tmp_path):
-    """Start a program in the background. After the test it is stopped and its log shown."""
-    started = []
-    cluster_variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+    """Start a program in the background. After the test it is stopped and its log shown.
 
-    def start(*command, cwd=tmp_path, **variables):
+    By default a worker gets a worker's API key, and any other program an application's.
+    """
+    started = []
+
+    def start(*command, cwd=tmp_path, key=None, **variables):
+        key = key or (WORKER if {"worker", "timeball_worker"} & set(command) else APP)
         log = tmp_path / f"program-{len(started)}.log"
         with log.open("wb") as output:
             process = subprocess.Popen(
                 command,
                 cwd=cwd,
-                env={**os.environ, **cluster_variables, **variables},
+                env=key.environment(shared_cluster.urls) | variables,
                 stdout=output,
                 stderr=output,
             )

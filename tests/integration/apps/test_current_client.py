@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from timeball.client import SyncClient
+from support.api_keys import DEVELOPER
 
 BIN = Path(sys.executable).parent
 NOWHERE = "http://127.0.0.1:1"
@@ -97,7 +97,7 @@ def test_everything_in_a_worker_process_enqueues_with_its_client(start, shared_c
     (tmp_path / "shop.py").write_text(TASKS)
     queue, urls = "current-worker", ",".join(shared_cluster.urls)
     start(BIN / "timeball", "worker", "shop:app", "--url", urls, QUEUE=queue, TIMEBALL_URLS=NOWHERE)
-    with SyncClient(urls) as client:
+    with DEVELOPER.sync_client(urls) as client:
         jobs = [
             client.create(queue=queue, payload={"task": f"shop.in_{place}", "args": {}})
             for place in ("loop", "thread", "process")
@@ -117,5 +117,5 @@ def test_djangos_cluster_serves_forks_and_short_lived_loops(start, shared_cluste
     (warning,) = program.log.read_text().splitlines()
     line = PROGRAM.splitlines().index("async def blocking():") + 2  # the first enqueue
     assert warning.startswith(f"<string>:{line}: no worker has ever served queue 'current-program'")
-    with SyncClient(shared_cluster.urls) as client:
+    with DEVELOPER.sync_client(shared_cluster.urls) as client:
         assert len(list(client.jobs(queue="current-program", consistency="strong"))) == 24

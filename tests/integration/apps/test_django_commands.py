@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from timeball.client import Conflict, InvalidRequest, SyncClient
+from support.api_keys import ADMIN, APP, WORKER
+from timeball.client import Conflict, InvalidRequest
 from timeball.client.cli.commands.run_worker import worker
 from timeball.cluster.dev.local_cluster import free_ports
 
@@ -72,13 +73,15 @@ def timeball(*arguments):
 def test_worker_command_sets_up_the_django_project_and_uses_its_cluster(
     project, start, shared_cluster
 ):
-    declare = start(*timeball("schedule", "declare", "shop.tasks", "--json"), TIMEBALL_URLS="")
+    declare = start(
+        *timeball("schedule", "declare", "shop.tasks", "--json"), key=WORKER, TIMEBALL_URLS=""
+    )
     assert declare.wait() == 0
     [daily] = json.loads(declare.log.read_text())
     assert daily["status"] == "created"
     start(*timeball("worker", "shop.tasks"), TIMEBALL_URLS="")
     assert start(sys.executable, "manage.py", "shell", "-c", ENQUEUE, PYTHONPATH=".").wait(30) == 0
-    with SyncClient(shared_cluster.urls) as client:
+    with APP.sync_client(shared_cluster.urls) as client:
         job = client.create(queue="django-commands", payload={"task": "count", "args": {}})
         assert client.wait(job.execution_id, wait_ms=30_000).result == 1
         client.cancel(daily["job_id"])
@@ -126,8 +129,10 @@ def test_django_tasks_are_declared_and_run_when_called_by_name(project, start, s
             "TASKS['default']['QUEUES'] = ['django-called', 'django-spare']\n"
             "TASKS['default']['OPTIONS'] |= {'RETRY': {'max_attempts': 1}, 'TIMEOUT_MS': 90_000}\n"
         )
+    deploy = start(*timeball("deploy", "apply", "shop.tasks"), key=ADMIN)  # for the limit
+    assert deploy.wait(60) == 0, deploy.log.read_text()
     worker = start(sys.executable, "manage.py", "timeball_worker", PYTHONPATH=".")
-    with SyncClient(shared_cluster.urls) as client:
+    with APP.sync_client(shared_cluster.urls) as client:
         while not (tasks := {one.name: one for one in client.tasks(queue="django-called")}).get(
             "shop.tasks.positional"
         ):
@@ -164,8 +169,8 @@ def test_call_command_passes_options_on_as_values_or_text(project, start, shared
         "call_command('timeball_worker', '--tag=gpu', '--lease=2s', concurrency=3, drain_ms=500)"
     )
     variables = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": "."}
-    command = start(sys.executable, "-c", program, **variables)
-    with SyncClient(shared_cluster.urls) as client:
+    command = start(sys.executable, "-c", program, key=WORKER, **variables)
+    with APP.sync_client(shared_cluster.urls) as client:
         payload = {"task": "one", "args": {}}
         job = client.create(queue="django-options", payload=payload, requires=["gpu"])
         assert client.wait(job.execution_id, wait_ms=30_000).result == 1

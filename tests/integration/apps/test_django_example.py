@@ -15,8 +15,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from support.api_keys import DEVELOPER
 from support.building import ROOT
-from timeball.client import SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
 EXAMPLE = ROOT / "examples/django"
@@ -128,7 +128,7 @@ def test_shop_works_with_real_processes(
 
     with (
         psycopg.connect(database, autocommit=True) as sql,
-        SyncClient(shared_cluster.urls) as client,
+        DEVELOPER.sync_client(shared_cluster.urls) as client,
     ):
         rendered = "SELECT listing FROM shop_product WHERE listing <> ''"
         assert eventually(lambda: sql.execute(rendered).fetchone()) == ("tea: 3.50 EUR",)

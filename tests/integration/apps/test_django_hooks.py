@@ -7,7 +7,8 @@ from pathlib import Path
 
 import psycopg
 
-from timeball.client import Retry, SyncClient
+from support.api_keys import APP
+from timeball.client import Retry
 
 PROJECT = Path(__file__).with_name("hooks_project")
 TASKS = ("thread", "loop", "process")
@@ -23,7 +24,7 @@ def test_hooks_and_middleware_leave_no_connection_open(start, database, shared_c
     variables = {"PYTHONPATH": str(PROJECT), "DJANGO_SETTINGS_MODULE": "hook_settings"}
     with (
         psycopg.connect(database, autocommit=True) as sql,
-        SyncClient(shared_cluster.urls) as client,
+        APP.sync_client(shared_cluster.urls) as client,
     ):
         sql.execute("CREATE TABLE hooks_call (id serial, task text, caller text)")
         command = (sys.executable, "-m", "django", "timeball_worker", "hook_tasks")

@@ -18,9 +18,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from support.agents.model_server import OFFLINE
+from support.api_keys import APP
 from support.building import ROOT
 from timeball.bench.ui.browser import chromium
-from timeball.client import Client, SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
 BIN = Path(sys.executable).parent
@@ -102,7 +102,7 @@ def test_flask_example_works_under_gunicorn_with_preload(
     assert counts == [(200, {"a": 2, str(number): 1}) for number in range(100)]
     assert fetch(port, "/total") == (200, {"words": 300})
 
-    with SyncClient(shared_cluster.urls) as client:
+    with APP.sync_client(shared_cluster.urls) as client:
         other = client.create(queue="texts", payload={"task": "payroll", "args": {}})
         assert fetch(port, f"/counts/{other.execution_id}")[0] == 404
         client.cancel(other.job_id)
@@ -168,7 +168,7 @@ async def test_the_agents_page_survives_its_worker_and_its_web_server(start, sha
 
         text = await page.locator("#text").text_content()
         assert text == f"Searching for <b>tides</b>. {REPORT}Published. "
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         assert (await client.wait(job_id, wait_ms=30_000)).result == "Published. "
         names = [one.name async for one in client.checkpoints(job_id)]
     steps = [name.split("/")[-1].split()[0] for name in names if name[0] != "$"]
@@ -183,7 +183,7 @@ def test_the_agent_example_refuses_bad_requests(start, shared_cluster):
     wait_for_port(port, server)
     job_id = fetch(port, "/research?topic=tides&key=7", method="POST")[1]
     assert fetch(port, "/research?topic=tides&key=7", method="POST")[1] == job_id
-    with SyncClient(shared_cluster.urls) as client:
+    with APP.sync_client(shared_cluster.urls) as client:
         client.cancel(job_id)
     assert fetch(port, "/research/nothing/output")[0] == 404
     late = f"/research/{job_id}/approval?question=1&approved=true"

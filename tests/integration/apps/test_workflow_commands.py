@@ -5,7 +5,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Failure, Success, SyncClient
+from support.api_keys import WORKER, key_for
+from timeball.client import Failure, Success
 from timeball.client.cli import main
 
 QUEUE = "workflow-commands"
@@ -16,7 +17,7 @@ STEPS = {"a": {"queue": QUEUE}, "b": {"queue": QUEUE, "after": ["a"]}}
 def run(shared_cluster):
     def run(*words, stdin=None, code=0):
         options = ["--consistency=strong"] if words[0] in ("get", "list") else []
-        variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+        variables = key_for(["workflow", *words]).variables(shared_cluster.urls)
         result = CliRunner().invoke(main, ["workflow", *words, *options], stdin, env=variables)
         assert result.exit_code == code, result.output
         return result.output
@@ -35,7 +36,7 @@ def test_workflow_commands_create_inspect_retry_and_cancel_a_workflow(
     assert "for a" in run("get", workflow, "--state=waiting")
     assert "more steps" in run("get", workflow, "--limit=1")
     assert "still running" in run("wait", workflow, "--timeout=0", code=1)
-    with SyncClient(shared_cluster.urls) as client:
+    with WORKER.sync_client(shared_cluster.urls) as client:
 
         def claim():
             [delivery] = client.claim(worker="w", queue=QUEUE, wait_ms=30_000).executions
@@ -48,9 +49,7 @@ def test_workflow_commands_create_inspect_retry_and_cancel_a_workflow(
         assert workflow in listed
         assert "\x1b" not in listed + run("get", workflow)
         words = ["dead", "replay", f"--queue={QUEUE}", "--yes"]
-        replay = CliRunner().invoke(
-            main, words, env={"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
-        )
+        replay = CliRunner().invoke(main, words, env=key_for(words).variables(shared_cluster.urls))
         assert f"timeball workflow retry {workflow}" in replay.stderr
         assert "changed" in run("retry", workflow)
         client.complete([Success(*claim())])

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 
-import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from support.api_keys import READER
 from timeball.client.cli import main
 from timeball.cluster.monitoring import build_info
 
@@ -20,9 +20,11 @@ async def test_a_local_node_reports_its_core_and_keeps_the_default_allocator(sha
     allocator = build_info.allocator() if os.environ.get("PYTHONMALLOC") else "pymalloc"
     assert f"core: {core}, allocator: {allocator}" in shared_cluster.log_path("a").read_text()
 
-    async with aiohttp.ClientSession() as session, session.get(f"{url}/metrics") as response:
+    async with READER.session() as session, session.get(f"{url}/metrics") as response:
         labels = f'allocator="{allocator}",core="{core}",version="{build_info.version()}"'
         assert f"timeball_build_info{{{labels}}} 1.0" in await response.text()
 
-    status = await asyncio.to_thread(CliRunner().invoke, main, ["cluster", "--url", url])
+    status = await asyncio.to_thread(
+        CliRunner().invoke, main, ["cluster"], env=READER.variables(url)
+    )
     assert f"{core} core" in status.output

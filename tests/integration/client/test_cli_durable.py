@@ -7,7 +7,8 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Failure, NewJob, SyncClient
+from support.api_keys import WORKER, key_for
+from timeball.client import Failure, NewJob
 from timeball.client.cli import main
 from timeball.client.messages import (
     CheckpointWrite,
@@ -29,7 +30,7 @@ def urls(shared_cluster):
 @pytest.fixture
 def cli(urls):
     def cli(*words, exit_code=0):
-        result = CliRunner().invoke(main, words, env={"TIMEBALL_URLS": urls})
+        result = CliRunner().invoke(main, words, env=key_for(words).variables(urls))
         assert result.exit_code == exit_code, result.output
         return result.output
 
@@ -37,7 +38,7 @@ def cli(urls):
 
 
 def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
 
         def claim():
             [held] = client.claim(worker="w", queue="cli-durable", wait_ms=20_000).executions
@@ -82,7 +83,7 @@ def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
 
 
 def test_cli_does_not_call_resumptions_attempts(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
         run = client.create(queue="cli-resumed").execution_id
         for delay_ms in (1, 1, 86_400_000):
             [held] = client.claim(worker="w", queue="cli-resumed", wait_ms=20_000).executions
@@ -103,7 +104,7 @@ def test_cli_does_not_call_resumptions_attempts(urls, cli):
 
 
 def test_cli_cancels_the_children_of_a_dead_parent_and_skips_their_cleanup(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
 
         def claim():
             [held] = client.claim(worker="w", queue="cli-orphans", wait_ms=20_000).executions
@@ -129,7 +130,7 @@ def test_cli_cancels_the_children_of_a_dead_parent_and_skips_their_cleanup(urls,
 
 
 def test_cli_suggests_a_search_and_calls_a_queue_without_workers_stuck(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
         client.create(queue="cli-stuck", payload={"parcel": 1042})
     assert "Did you mean: parcel=1042" in cli("execution", "search", "parcel", "1042")
     ends_s = time.monotonic() + 60
@@ -141,7 +142,7 @@ def test_cli_suggests_a_search_and_calls_a_queue_without_workers_stuck(urls, cli
 
 
 def test_cli_does_not_count_a_suspended_step_as_scheduled(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
         steps = {name: NewStep(queue="cli-steps") for name in "ab"}
         workflow = client.create_workflow(steps).workflow_id
         claim = {"worker": "w", "queue": "cli-steps", "max_executions": 1, "wait_ms": 20_000}
@@ -155,7 +156,7 @@ def test_cli_does_not_count_a_suspended_step_as_scheduled(urls, cli):
 
 
 def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
         run = client.create(queue="cli-stream").execution_id
         [held] = client.claim(worker="w", queue="cli-stream", wait_ms=20_000).executions
         items = [StreamItem("out", value) for value in ("a\x1b[2J", "\tb\n", {"n": 1})]
@@ -198,7 +199,7 @@ def test_cli_starts_a_job_with_a_message_and_prints_replies(urls, cli):
     assert cli("execution", "send", *to_key, "a", *start).startswith("already sent")
     late = cli("execution", "ask", *to_key, "b", "--wait", "0s", exit_code=1)
     assert "ask again with --message-id 'b'" in late
-    with SyncClient(urls) as client:
+    with WORKER.sync_client(urls) as client:
         [held] = client.claim(worker="w", queue="cli-asked", wait_ms=20_000).executions
         hold = held.execution_id, held.token
         client.write_checkpoints(

@@ -12,6 +12,7 @@ import uuid
 import pytest
 import uvloop
 
+from support.api_keys import ADMIN, APP, ON_CALL, TESTER
 from support.client_relay import (
     CERTIFICATE,
     Relay,
@@ -39,7 +40,6 @@ from timeball.client import (
     PreconditionFailed,
     QueueSettings,
     Success,
-    SyncClient,
     TimeballError,
     TooLarge,
     Unavailable,
@@ -74,12 +74,12 @@ def connect(request):
     factory = uvloop.new_event_loop if "uvloop" in request.param else asyncio.SelectorEventLoop
     clients = []
 
-    def make(urls, **options):
+    def make(urls, key=TESTER, **options):
         options.setdefault("backoff", Backoff(base_ms=2, cap_ms=20))
         if request.param == "SyncClient":
-            clients.append(SyncClient(urls, **options))
+            clients.append(key.sync_client(urls, **options))
         else:
-            clients.append(Awaiting(Client(urls, **options), runner))
+            clients.append(Awaiting(key.client(urls, **options), runner))
         return clients[-1]
 
     with asyncio.Runner(loop_factory=factory) as runner:
@@ -90,7 +90,7 @@ def connect(request):
 
 @pytest.fixture
 def follower(shared_cluster) -> str:
-    with SyncClient(shared_cluster.urls) as client:
+    with TESTER.sync_client(shared_cluster.urls) as client:
         leader = client.cluster(consistency="strong").leader
     return next(shared_cluster.url(name) for name in shared_cluster.names if name != leader)
 
@@ -141,9 +141,9 @@ def test_tls_works_and_verifies_the_server(connect, follower, queue, monkeypatch
         with monkeypatch.context() as patch:
             patch.setattr(failover, "MAX_ATTEMPTS", 1)
             with pytest.raises(Unavailable, match=r"not trusted .* SSL_CERT_FILE"):
-                connect(relay.url).create(queue=queue)
+                connect(relay.url, ca_file="").create(queue=queue)
         monkeypatch.setenv("SSL_CERT_FILE", str(CERTIFICATE))
-        client = connect(relay.url)
+        client = connect(relay.url, ca_file="")
         job = client.create(queue=queue, payload="x" * 60_000, schedule=LATER)
         assert client.job(job.job_id).payload == "x" * 60_000
         assert len({address for *_, address in relay.requests}) == 1, "the connection is reused"
@@ -252,7 +252,7 @@ def test_retry_of_an_applied_create_succeeds_after_the_queue_starts_draining(
 ) -> None:
     def drain_and_drop(exchange) -> None:
         dropped(exchange)
-        with SyncClient(relay.upstream) as other:
+        with ON_CALL.sync_client(relay.upstream) as other:
             other.drain_queue(queue)
 
     client = connect(relay.url)
@@ -261,7 +261,7 @@ def test_retry_of_an_applied_create_succeeds_after_the_queue_starts_draining(
 
 
 def test_every_write_is_retried_with_the_same_request_id(connect, relay, queue) -> None:
-    client = connect(relay.url)
+    client = connect(relay.url, ADMIN)
     job = client.put_job(queue, queue=queue, schedule=NIGHTLY).job_id
     used = set()
     for write in (
@@ -299,8 +299,9 @@ def test_retried_write_returns_the_outcome_of_its_first_attempt(connect, relay, 
     dead_letters(client, queue, 30)
     relay.only = "POST"
     relay.faults.append(dropped)
-    assert client.replay_matching(queue=queue, limit=10) == 10
-    assert len(list(client.dead(queue=queue))) == 20
+    on_call = connect(relay.url, ON_CALL)
+    assert on_call.replay_matching(queue=queue, limit=10) == 10
+    assert len(list(on_call.dead(queue=queue))) == 20
 
 
 def test_retry_that_the_cluster_cannot_deduplicate_has_an_unknown_outcome(connect, relay, queue):
@@ -320,7 +321,7 @@ def test_retry_that_the_cluster_cannot_deduplicate_has_an_unknown_outcome(connec
     relay.only = "POST"
     relay.faults.extend([dropped, as_new_request])
     with pytest.raises(OutcomeUnknown):
-        client.replay_matching(queue=queue, limit=1)
+        connect(relay.url, ON_CALL).replay_matching(queue=queue, limit=1)
 
 
 def test_a_claim_and_its_report_survive_lost_responses(connect, relay, queue) -> None:
@@ -482,8 +483,9 @@ sys.exit(any([os.waitpid(pid, 0)[1] for pid in children]))
 
 @pytest.mark.parametrize("kind", ["sync", "async", "gathering"])
 def test_forked_children_get_their_own_responses(relay, queue, kind) -> None:
-    subprocess.run([sys.executable, "-c", FORKING, relay.url, kind, queue], check=True, timeout=100)
-    with SyncClient(relay.upstream) as client:
+    command = [sys.executable, "-c", FORKING, relay.url, kind, queue]
+    subprocess.run(command, env=APP.environment(relay.url), check=True, timeout=100)
+    with TESTER.sync_client(relay.upstream) as client:
         assert len(job_ids(client, queue)) == 60
     assert len({address for *_, address in relay.requests}) == 5, "the parent keeps its connection"
 
@@ -520,4 +522,5 @@ asyncio.run(main())
 
 def test_clients_work_without_the_calls_that_windows_lacks(follower, queue) -> None:
     command = [sys.executable, "-c", WITHOUT_UNIX, follower, queue]
-    assert subprocess.check_output(command, timeout=100).split() == [b"cancelled"] * 2
+    output = subprocess.check_output(command, env=APP.environment(follower), timeout=100)
+    assert output.split() == [b"cancelled"] * 2

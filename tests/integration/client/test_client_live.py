@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from support.api_keys import DEVELOPER, ON_CALL, key_for, real_worker
+from support.real_clusters import RealCluster
 from timeball.client import (
     After,
     Client,
@@ -20,10 +22,8 @@ from timeball.client import (
     NotFound,
     PreconditionFailed,
     Retry,
-    Worker,
 )
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -42,7 +42,7 @@ async def until(client: Client, job_id: str, state: str) -> None:
 
 
 async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     attempts: Counter[str] = Counter()
     held = asyncio.Event()
@@ -60,8 +60,8 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
             await asyncio.Event().wait()
         return kind
 
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
-        async with Worker(client, "end-to-end", handler, lease_ms=3_000):
+    async with DEVELOPER.client(shared_cluster.urls, read_your_writes=True) as client:
+        async with real_worker(client, "end-to-end", handler, lease_ms=3_000):
             plain = await client.create(queue="end-to-end", payload="plain")
             flaky = await client.create(queue="end-to-end", payload="flaky", retry=QUICK)
             poison = await client.create(
@@ -73,7 +73,8 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
             assert attempts["flaky"] == 3
             [letter] = [letter async for letter in client.dead(queue="end-to-end")]
             assert letter.attempts[-1].message == "never"
-            [replayed] = await client.replay([letter.execution_id])
+            async with ON_CALL.client(shared_cluster.urls) as on_call:
+                [replayed] = await on_call.replay([letter.execution_id])
             assert replayed.status == "replayed"
             await until(client, poison.job_id, "succeeded")
             await held.wait()
@@ -81,17 +82,17 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
             await until(client, endless.job_id, "cancelled")
         view = await client.execution(plain.execution_id)
         assert (view.result, view.attempts[0].outcome) == ("plain", "succeeded")
-        words = ["execution", "list", "--consistency", "strong", "--url", shared_cluster.urls[1]]
-        words += ["--queue", "end-to-end"]
-        printed = await asyncio.to_thread(CliRunner().invoke, main, words)
+        words = ["execution", "list", "--consistency", "strong", "--queue", "end-to-end"]
+        variables = key_for(words).variables(shared_cluster.urls[1])
+        printed = await asyncio.to_thread(CliRunner().invoke, main, words, env=variables)
         assert printed.exit_code == 0
         assert plain.execution_id in printed.stdout
 
 
 async def test_creates_in_flight_when_the_leader_dies_make_one_job_each(tmp_path: Path) -> None:
     """No idempotency key, only the request ids that the library makes."""
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls) as client:
+    cluster = RealCluster.in_directory(tmp_path)
+    async with cluster, DEVELOPER.client(cluster.urls) as client:
         leader = await cluster.leader()
         job_ids: set[str] = set()
         under_way = asyncio.Event()
@@ -108,7 +109,7 @@ async def test_creates_in_flight_when_the_leader_dies_make_one_job_each(tmp_path
         await cluster.kill(leader)
         await asyncio.gather(*creating)
         # A read tells what its node has applied, and the leader has applied what it acknowledged.
-        async with Client(cluster.url(await cluster.leader())) as reader:
+        async with DEVELOPER.client(cluster.url(await cluster.leader())) as reader:
             payloads = Counter([tuple(job.payload) async for job in reader.jobs(page_size=37)])
         assert payloads == Counter((n, part) for n in range(20) for part in range(10))
         assert len(job_ids) == 200
@@ -127,10 +128,10 @@ async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path
         if wanted and wanted <= done:
             all_done.set()
 
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls) as client:
+    cluster = RealCluster.in_directory(tmp_path)
+    async with cluster, DEVELOPER.client(cluster.urls) as client:
         leader = await cluster.leader()
-        async with Worker(client, "default", handler, concurrency=50) as worker:
+        async with real_worker(client, "default", handler, concurrency=50) as worker:
             ticking = await client.create(schedule=Every(interval_ms=100))
             created = await client.create_many(
                 [NewJob(schedule=After(delay_ms=10 * n)) for n in range(300)]
@@ -141,7 +142,7 @@ async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path
             async with asyncio.timeout(30):
                 await all_done.wait()
             await client.cancel(ticking.job_id)
-        async with Client(cluster.url(await cluster.leader())) as reader:
+        async with DEVELOPER.client(cluster.url(await cluster.leader())) as reader:
             states = Counter([e.state async for e in reader.executions(page_size=500)])
         assert set(states) <= {"succeeded", "cancelled"}
         assert states["succeeded"] >= 300
@@ -149,7 +150,7 @@ async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path
 
 
 async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_any_node(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     """Submit, explain, pause, resume, update, trigger, backfill, cancel: each on any node."""
     runs: asyncio.Queue[tuple[str, object]] = asyncio.Queue()
@@ -159,7 +160,7 @@ async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_a
 
     # At new year, so that nothing comes due by itself while this runs.
     yearly = Cron("0 0 1 1 *", "Europe/Berlin", start="2020-06-01T00:00:00Z", overlap="buffer_one")
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+    async with DEVELOPER.client(shared_cluster.urls, read_your_writes=True) as client:
         put = await client.put_job(
             "live-yearly", queue="live-yearly", schedule=yearly, payload="old"
         )
@@ -197,7 +198,7 @@ async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_a
         assert (again.created, sorted(again.existing)) == ([], sorted(filled.created))
 
         asked = {triggered.execution_id, *filled.created}
-        async with Worker(client, "live-yearly", handler, concurrency=10), asyncio.timeout(30):
+        async with real_worker(client, "live-yearly", handler, concurrency=10), asyncio.timeout(30):
             ran = dict([await runs.get() for _ in asked])
         assert ran == dict.fromkeys(asked, "new")
         origins = Counter([e.origin async for e in client.executions(job=job_id)])

@@ -13,8 +13,9 @@ import pytest_asyncio
 import uvloop
 from aiohttp import web
 
-from timeball.client import Client, Retry, SyncClient, Unauthenticated, Worker
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import DEVELOPER, TESTER, WORKER, real_worker
+from support.real_clusters import RealCluster
+from timeball.client import Retry, SyncClient, Unauthenticated
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -24,13 +25,13 @@ WRONG_KEY = "tb_" + "x" * 43
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    async with LocalCluster.in_directory(tmp_path_factory.mktemp("secure"), secure=True) as started:
+    async with RealCluster.in_directory(tmp_path_factory.mktemp("secure")) as started:
         yield started
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def client(cluster):
-    async with Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as opened:
+    async with DEVELOPER.client(cluster.urls) as opened:
         yield opened
 
 
@@ -58,9 +59,7 @@ async def run_job(client, queue):
 
 
 async def test_the_environment_configures_a_sync_client(cluster, monkeypatch):
-    for name, value in cluster.client_environment.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("TIMEBALL_URLS", ",".join(cluster.urls))
+    DEVELOPER.export(monkeypatch, cluster.urls)
     with SyncClient() as client:
         job = client.create(queue="sync")
         assert client.job(job.job_id).queue == "sync"
@@ -81,7 +80,7 @@ async def test_every_node_notices_a_cancelled_claim(cluster, client, loop):
 
     async def claim_and_cancel():
         for url in cluster.urls:
-            async with Client(url, api_key=cluster.api_key, ca_file=cluster.ca_file) as poller:
+            async with TESTER.client(url) as poller:
                 claim = asyncio.create_task(
                     poller.claim(worker="w", queue="cancelled", wait_ms=60_000)
                 )
@@ -101,13 +100,14 @@ async def test_watchdog_of_a_blocked_worker_uses_its_api_key_and_ca(cluster, cli
     async def block(_context):
         time.sleep(4.5)  # noqa: ASYNC251 - longer than the lease
 
-    async with Worker(client, "blocked", block, lease_ms=4_000):
+    async with real_worker(client, "blocked", block, lease_ms=4_000):
         assert len((await run_job(client, "blocked")).attempts) == 1
 
 
 @pytest.mark.parametrize("source", ["TIMEBALL_API_KEY", "TIMEBALL_API_KEY_FILE"])
-async def test_exec_command_does_not_inherit_the_api_key(cluster, client, source):
-    value = str(cluster.config.with_name("admin.key")) if "FILE" in source else cluster.api_key
+async def test_exec_command_does_not_inherit_the_api_key(cluster, client, source, tmp_path):
+    (key_file := tmp_path / "worker.key").write_text(WORKER.secret)
+    value = str(key_file) if "FILE" in source else WORKER.secret
     command = "env | grep ^TIMEBALL_"
     async with worker_process(cluster, "--queue", source, "--exec", command, **{source: value}):
         output = (await run_job(client, source)).result
@@ -116,7 +116,7 @@ async def test_exec_command_does_not_inherit_the_api_key(cluster, client, source
 
 
 async def test_a_command_can_call_the_cluster_with_pass_api_key(cluster, client, tmp_path):
-    (key_file := tmp_path / "saved.key").write_bytes(f"{cluster.api_key}\r\n".encode("utf-8-sig"))
+    (key_file := tmp_path / "saved.key").write_bytes(f"{WORKER.secret}\r\n".encode("utf-8-sig"))
     arguments = ("--queue", "parent", "--api-key-file", key_file, "--pass-api-key")
     async with worker_process(
         cluster, *arguments, "--exec", f"{TIMEBALL} job create --queue child"
@@ -134,12 +134,12 @@ async def test_webhook_never_receives_the_api_key(cluster, client):
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     arguments = ("--queue", "hook", "--http", f"http://127.0.0.1:{runner.addresses[0][1]}/")
     try:
-        async with worker_process(cluster, *arguments, TIMEBALL_API_KEY=cluster.api_key):
+        async with worker_process(cluster, *arguments, TIMEBALL_API_KEY=WORKER.secret):
             headers = json.dumps((await run_job(client, "hook")).result)
     finally:
         await runner.cleanup()
     assert "Timeball-Execution-Id" in headers
-    assert cluster.api_key not in headers
+    assert WORKER.secret not in headers
 
 
 async def test_worker_with_a_wrong_api_key_logs_an_error_and_exits(cluster):

@@ -8,7 +8,8 @@ import time
 
 import pytest
 
-from timeball.client import NewJob, SyncClient
+from support.api_keys import APP, READER, WORKER
+from timeball.client import NewJob
 from timeball.client.messages import CheckpointWrite, Suspension
 
 RUNS = int(os.environ.get("TIMEBALL_WAITING_RUNS", "20"))
@@ -29,7 +30,7 @@ def order(number: int) -> None:
 
 @pytest.mark.timeout(600)
 def test_sample_of_many_runs_has_the_rare_place_and_ends_within_a_minute(shared_cluster, tmp_path):
-    with SyncClient(shared_cluster.urls) as client:
+    with WORKER.sync_client(shared_cluster.urls) as client:
         calls = ({"task": "shop.order", "args": {"number": n}} for n in range(RUNS))
         left = len(client.create_many([NewJob(queue=QUEUE, payload=call) for call in calls]))
         while left:
@@ -46,10 +47,11 @@ def test_sample_of_many_runs_has_the_rare_place_and_ends_within_a_minute(shared_
             left -= len(waits)
     (tmp_path / "shop.py").write_text(SHOP)
     command = [sys.executable, "-m", "timeball.client.cli", "deploy", "check", "shop", "--replay"]
-    command += ["--url", ",".join(shared_cluster.urls), "--sample", str(RUNS // 10)]
+    command += ["--sample", str(RUNS // 10)]
+    env = READER.environment(shared_cluster.urls)
     began_s = time.monotonic()
     done = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60, check=False
     )
     print(done.stdout, f"{time.monotonic() - began_s:.1f} s")
     assert done.returncode == 1, done.stderr
@@ -81,8 +83,8 @@ def order(number):
 
 
 def test_django_tasks_are_replayed_without_their_signals(shared_cluster, tmp_path):
-    def python(*words):
-        env = {**os.environ, "TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+    def python(key, *words):
+        env = key.environment(shared_cluster.urls)
         return subprocess.run(
             [sys.executable, *words],
             cwd=tmp_path,
@@ -95,9 +97,9 @@ def test_django_tasks_are_replayed_without_their_signals(shared_cluster, tmp_pat
 
     (tmp_path / "site_tasks.py").write_text(DJANGO_SHOP)
     calls = "order.enqueue(0); order.enqueue(1); order.using(queue_name='ad-hoc').enqueue(0)"
-    done = python("-c", f"from site_tasks import order; {calls}")
+    done = python(APP, "-c", f"from site_tasks import order; {calls}")
     assert done.returncode == 0, done.stderr
-    with SyncClient(shared_cluster.urls) as client:
+    with WORKER.sync_client(shared_cluster.urls) as client:
         for _ in range(2):
             [held] = client.claim(worker="w", queue="django-check", wait_ms=20_000).executions
             client.write_checkpoints(
@@ -105,7 +107,7 @@ def test_django_tasks_are_replayed_without_their_signals(shared_cluster, tmp_pat
             )
             client.suspend([Suspension(held.execution_id, held.token, ["paid"])])
     done = python(
-        "-m", "timeball.client.cli", "deploy", "check", "site_tasks", "--replay", "--json"
+        READER, "-m", "timeball.client.cli", "deploy", "check", "site_tasks", "--replay", "--json"
     )
     assert done.stdout, done.stderr
     [found] = json.loads(done.stdout)["jobs"]["findings"]

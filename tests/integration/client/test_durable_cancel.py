@@ -5,15 +5,16 @@ from contextlib import suppress
 
 import pytest
 
+from support.api_keys import APP, real_worker
 from support.tasks import cancelled
-from timeball.client import Client, TaskFailed, Worker
+from timeball.client import TaskFailed
 
 pytestmark = pytest.mark.slow
 
 
 async def effects_of(cluster, log, parent, *args):
     log.touch()
-    async with Client(cluster.urls) as client, Worker(client, tasks=[parent]):
+    async with APP.client(cluster.urls) as client, real_worker(client, tasks=[parent]):
         job = await parent.submit(client, str(log), *args)
         with suppress(TaskFailed):
             await job.result(wait_ms=cancelled.MINUTE)
@@ -42,7 +43,7 @@ async def test_a_plain_task_begins_no_step_after_its_cancel(shared_cluster, tmp_
 @pytest.mark.parametrize("place", ["thread", "process"])
 async def test_a_plain_task_begins_no_step_while_it_is_paused(shared_cluster, tmp_path, place):
     parent, log = getattr(cancelled, f"review_in_{place}"), tmp_path / "log"
-    async with Client(shared_cluster.urls) as client, Worker(client, tasks=[parent]):
+    async with APP.client(shared_cluster.urls) as client, real_worker(client, tasks=[parent]):
         job = await parent.submit(client, str(log))
         while (state := await job.state()) in ("scheduled", "running"):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -57,12 +58,12 @@ async def test_a_real_worker_does_not_call_a_cancelled_continuation(
     shared_cluster, tmp_path, place
 ):
     charge, log = getattr(cancelled, f"charge_in_{place}"), tmp_path / "log"
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         original = await charge.submit(client, str(log))
         await original.cancel()
         job = await original.continue_from()
         await job.cancel()
-        async with Worker(client, tasks=[charge]):
+        async with real_worker(client, tasks=[charge]):
             with suppress(TaskFailed):
                 await job.result(wait_ms=cancelled.MINUTE)
         view = await client.execution(job.execution_id)

@@ -5,8 +5,9 @@ import uuid
 import pytest
 import uvloop
 
+from support.api_keys import APP, real_worker
 from support.tasks.time_limits import LIMITS, expires, stored_limit
-from timeball.client import Client, Worker, current_execution, task
+from timeball.client import current_execution, task
 
 
 @pytest.mark.slow
@@ -19,7 +20,10 @@ def test_a_limit_around_a_wait_expires_under_uvloop(shared_cluster):
         return [await expires(limit, 0.25, lambda: run.receive("never")) for limit in limits]
 
     async def main():
-        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[impatient]):
+        async with (
+            APP.client(shared_cluster.urls) as client,
+            real_worker(client, tasks=[impatient]),
+        ):
             return await (await impatient.submit(client)).result(wait_ms=60_000)
 
     assert uvloop.run(main()) == [True] * len(limits)

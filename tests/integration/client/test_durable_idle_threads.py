@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from support.api_keys import ADMIN, APP, real_worker
 from support.tasks import threaded
-from timeball.client import Client, Worker, task
+from timeball.client import task
 
 
 @pytest.mark.slow
@@ -19,9 +20,10 @@ async def test_a_thread_behind_an_event_frees_its_slot_and_its_queue(waiter, sha
     async def other() -> str:
         return "done"
 
-    async with Client(shared_cluster.urls) as client:
-        await client.update_queue(waiter.queue, max_concurrency=1)
-        async with Worker(client, tasks=[waiter, other], concurrency=1):
+    async with APP.client(shared_cluster.urls) as client:
+        async with ADMIN.client(shared_cluster.urls) as admin:
+            await admin.update_queue(waiter.queue, max_concurrency=1)
+        async with real_worker(client, tasks=[waiter, other], concurrency=1):
             job = await waiter.submit(client)
             async with asyncio.timeout(30):
                 while await job.state() != "suspended":  # noqa: ASYNC110
@@ -37,6 +39,6 @@ async def test_the_soft_timeout_of_a_plain_task_stops_while_it_is_idle(shared_cl
         threaded.idle_beyond_its_soft_timeout, queue="soft-thread", soft_timeout_ms=2_500
     )
     tasks = [in_a_thread, threaded.idle_beyond_its_soft_timeout_in_a_process]
-    async with Client(shared_cluster.urls) as client, Worker(client, tasks=tasks):
+    async with APP.client(shared_cluster.urls) as client, real_worker(client, tasks=tasks):
         jobs = [await each.submit(client) for each in tasks]
         assert [await job.result(wait_ms=30_000) for job in jobs] == ["working", "working"]

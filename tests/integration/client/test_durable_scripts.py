@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client, Retry, Worker, task
+from support.api_keys import APP, ON_CALL, real_worker
+from timeball.client import Retry, task
 from timeball.client.cli import main
 from timeball.client.durable.methods.script_calls import ScriptCalls
 from timeball.client.durable.methods.script_channel import CHANNEL_VARIABLE, address_of
@@ -48,6 +49,10 @@ class Script:
                     return view
                 await asyncio.sleep(0.02)
 
+    async def end_sleep(self):
+        async with ON_CALL.client(self.client.connection_settings.urls) as on_call:
+            await on_call.end_sleep(self.id)
+
     async def stored(self):
         found = self.client.checkpoints(self.id, consistency="strong")
         return {one.name: one.value async for one in found if one.name[0] != "$"}
@@ -60,9 +65,9 @@ def running(shared_cluster, tmp_path, monkeypatch):
     @asynccontextmanager
     async def running(source, payload=None):
         queue = f"script-{uuid.uuid4().hex}"
-        async with Client(shared_cluster.urls) as client:
+        async with APP.client(shared_cluster.urls) as client:
             job = await client.create(queue=queue, payload=payload, retry=Retry(max_attempts=1))
-            async with Worker(client, queue, CommandRunner(f"cd '{tmp_path}'\n{source}")):
+            async with real_worker(client, queue, CommandRunner(f"cd '{tmp_path}'\n{source}")):
                 yield Script(client, job.execution_id)
 
     return running
@@ -76,9 +81,9 @@ async def test_the_script_of_the_guide_runs_each_step_once(running, tmp_path):
     async with running(source.replace("--task", f"--queue {ship.queue} --task"), 7) as script:
         assert (await script.stops()).waiting_for[0].name == "cooling-off"
         await script.client.send_message(script.id, "approval", Approval("ann"))
-        await script.client.end_sleep(script.id)
+        await script.end_sleep()
         [wait] = (await script.stops()).waiting_for
-        async with Worker(script.client, tasks=[ship]):
+        async with real_worker(script.client, tasks=[ship]):
             await Script(script.client, wait.child_id).stops()
         view = await script.stops()
     assert view.result == 'parcel for ch_7, approved by {"by":"ann"}'
@@ -193,7 +198,7 @@ async def test_a_script_with_its_own_path_finds_the_command(shared_cluster, monk
     monkeypatch.setenv("PATH", str(TIMEBALL.parent))
     runner = CommandRunner("command -v timeball", extra_env={"PATH": os.defpath})
     queue = f"script-{uuid.uuid4().hex}"
-    async with Client(shared_cluster.urls) as client, Worker(client, queue, runner):
+    async with APP.client(shared_cluster.urls) as client, real_worker(client, queue, runner):
         job = await client.create(queue=queue, retry=Retry(max_attempts=1))
         assert (await Script(client, job.execution_id).stops()).state == "succeeded"
 
@@ -206,7 +211,7 @@ async def test_a_repeated_name_with_another_command_fails_unless_unchecked(runni
     """
     async with running(source) as script:
         await script.stops()
-        await script.client.end_sleep(script.id)
+        await script.end_sleep()
         assert (await script.stops()).state == state
 
 

@@ -2,7 +2,8 @@
 
 from datetime import timedelta
 
-from timeball.client import Client, Retry, Worker, current_execution, task
+from support.api_keys import APP, real_worker
+from timeball.client import Retry, current_execution, task
 
 
 @task(queue="ended-waits")
@@ -18,7 +19,10 @@ async def listen(job_id: str) -> list[str]:
 
 async def test_an_async_task_reads_the_blocking_stream_of_a_job_that_has_ended(shared_cluster):
     wait = timedelta(seconds=60)
-    async with Client(shared_cluster.urls) as client, Worker(client, tasks=[speak, listen]):
+    async with (
+        APP.client(shared_cluster.urls) as client,
+        real_worker(client, tasks=[speak, listen]),
+    ):
         spoken = await speak.submit(client)
         await spoken.result(wait=wait)
         assert await (await listen.submit(client, spoken.id)).result(wait=wait) == ["hello"]

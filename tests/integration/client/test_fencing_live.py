@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from timeball.client import Client
+from support.api_keys import WORKER
 from timeball.client.fencing import StaleToken, postgres, sqlite
 from timeball.client.messages import Success
 
@@ -64,7 +64,7 @@ async def test_database_rejects_a_late_write_from_a_worker_that_lost_its_lease(
 ) -> None:
     """The first worker is paused for longer than its lease, in the middle of its work."""
     queue = "zombies-" + request.node.callspec.id
-    async with Client(shared_cluster.urls) as client:
+    async with WORKER.client(shared_cluster.urls) as client:
         created = await client.create(queue=queue)
         [zombie] = (
             await client.claim(worker="first", queue=queue, wait_ms=10_000, lease_ms=500)

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from support.api_keys import APP
 from support.tasks.worker_programs import open_project
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -49,7 +50,7 @@ async def test_greenlets_can_enqueue_and_a_patched_worker_says_why_its_tasks_can
         [attempt] = (await project.ended(await project.call("parent"))).attempts
         assert "gevent has patched" in attempt.message
         await worker.expect("WARNING .* Do not call monkey.patch_all")
-        variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls), "PYTHONPATH": str(tmp_path)}
+        variables = APP.variables(shared_cluster.urls) | {"PYTHONPATH": str(tmp_path)}
         server = await asyncio.create_subprocess_exec(
             sys.executable, "-c", PATCH + WEB_SERVER, cwd=tmp_path, env=os.environ | variables
         )

@@ -6,15 +6,15 @@ import asyncio
 
 import pytest
 
-from timeball.client import Client, Worker
+from support.api_keys import APP, real_worker
+from support.real_clusters import RealCluster
 from timeball.client.handlers.context import ExecutionContext
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_progress_of_a_handler_is_in_the_views_of_its_execution(
-    shared_cluster: LocalCluster,
+    shared_cluster: RealCluster,
 ) -> None:
     """Progress is readable on every node while the job runs. An attempt keeps its last value."""
     go_on = asyncio.Event()
@@ -24,11 +24,11 @@ async def test_progress_of_a_handler_is_in_the_views_of_its_execution(
         context.progress({"rows": 20, "of": [1.5, None, "é"]})
         await go_on.wait()
 
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+    async with APP.client(shared_cluster.urls, read_your_writes=True) as client:
         created = await client.create(queue="progress")
-        async with Worker(client, "progress", handler, lease_ms=60_000):
+        async with real_worker(client, "progress", handler, lease_ms=60_000):
             for url in shared_cluster.urls:
-                async with Client(url) as reader:
+                async with APP.client(url) as reader:
                     async with asyncio.timeout(20):
                         while True:
                             view = await reader.execution(

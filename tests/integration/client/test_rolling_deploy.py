@@ -12,6 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from support.api_keys import ADMIN, DEVELOPER, WORKER
+from support.real_clusters import RealCluster
 from support.tasks.deployed_shop import SUFFIX, shop, work
 from timeball.bench.harness.runner import Runner
 
@@ -21,8 +23,8 @@ ORDERS_PER_S = 100
 
 
 class Deploy:
-    def __init__(self, runner, cluster, client):
-        self.client, self.jobs, self.held = client, [], []
+    def __init__(self, runner, cluster, client, admin):
+        self.client, self.admin, self.jobs, self.held = client, admin, [], []
         self.pool = runner.workers(work, cluster.urls, 10_000)
         self.workers = defaultdict(list)
         self.orders = 0
@@ -55,11 +57,11 @@ class Deploy:
 
     async def roll_out(self, release):
         await self.start(release)
-        await self.client.drain_version(f"shop@{release - 1}")
+        await self.admin.drain_version(f"shop@{release - 1}")
 
     async def roll_back(self):
-        await self.client.resume_version("shop@2")
-        await self.client.drain_version("shop@3")
+        await self.admin.resume_version("shop@2")
+        await self.admin.drain_version("shop@3")
 
     async def retire(self, release):
         await self.until(release, lambda version: version.runs == 0)
@@ -72,14 +74,16 @@ async def test_no_job_dies_and_no_pinned_run_changes_its_version(tmp_path, monke
     paths = [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
     async with Runner(tmp_path, lambda _: None) as runner:
-        cluster = await runner.cluster()
-        client = await runner.client(cluster.urls, timeout_ms=60_000)
+        cluster = await runner.enter_async_context(RealCluster.in_directory(tmp_path))
+        client = await runner.client(cluster.urls, timeout_ms=60_000, **DEVELOPER.options)
+        admin = await runner.client(cluster.urls, timeout_ms=60_000, **ADMIN.options)
+        WORKER.export(monkeypatch, cluster.urls)
 
         async def fail_over():
             await cluster.kill(leader := await cluster.leader())
             await cluster.restart(leader)
 
-        deploy = Deploy(runner, cluster, client)
+        deploy = Deploy(runner, cluster, client, admin)
         await deploy.start(1)
         await deploy.load(1)
         await deploy.load(2)  # the web servers go first, and pass an argument that no worker has

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from support.api_keys import APP, DEVELOPER, WORKER
 from timeball.client import Client, ExecutionView, Retry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -29,7 +30,7 @@ async def worker(cluster, *arguments: str) -> AsyncIterator[asyncio.subprocess.P
     """A worker process, which is killed if it has not ended by itself."""
     process = await asyncio.create_subprocess_exec(
         str(BIN / "timeball"), "worker", *arguments,
-        env={**os.environ, "TIMEBALL_URLS": ",".join(cluster.urls)},
+        env=WORKER.environment(cluster.urls),
         stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
@@ -71,7 +72,7 @@ async def test_exec_worker_runs_a_command_for_each_attempt_and_stores_its_output
     )
     arguments = ("--queue", "commands", "--exec", script)
     async with (
-        Client(shared_cluster.urls, read_your_writes=True) as client,
+        APP.client(shared_cluster.urls, read_your_writes=True) as client,
         worker(shared_cluster, *arguments) as process,
     ):
         flaky = await client.create(queue="commands", payload={"a": 1}, retry=QUICK)
@@ -94,7 +95,7 @@ async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_com
     )
     arguments = ("--queue", "ends", "--exec", script, "--lease", "1500ms")
     async with (
-        Client(shared_cluster.urls, read_your_writes=True) as client,
+        APP.client(shared_cluster.urls, read_your_writes=True) as client,
         worker(shared_cluster, *arguments) as process,
     ):
         refused = await client.create(queue="ends", payload=1, retry=QUICK)
@@ -122,7 +123,7 @@ async def test_stopping_worker_waits_for_commands_and_releases_unfinished_jobs(
         "else sleep 600; fi"
     )
     arguments = ("--queue", "drained", "--exec", script, "--drain", "2s")
-    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+    async with APP.client(shared_cluster.urls, read_your_writes=True) as client:
         async with worker(shared_cluster, *arguments) as process:
             short = await client.create(queue="drained", payload=1)
             long = await client.create(queue="drained", payload=2)
@@ -159,7 +160,7 @@ async def test_webhook_worker_posts_each_attempt_and_stores_the_response(shared_
         await web.TCPSite(serving, "127.0.0.1", 0).start()
         url = f"http://127.0.0.1:{serving.addresses[0][1]}/hook"
         async with (
-            Client(shared_cluster.urls, read_your_writes=True) as client,
+            APP.client(shared_cluster.urls, read_your_writes=True) as client,
             worker(shared_cluster, "--queue", "hooks", "--http", url) as process,
         ):
             created = await client.create(queue="hooks", payload=[1])
@@ -181,17 +182,13 @@ async def test_examples_of_the_command_and_webhook_worker_guide_run(
     blocks = re.findall(r"^```sh\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S)
     run = [block for block in blocks if "timeball worker" not in block]
     [nightly] = [block for block in blocks if "timeball worker --queue nightly" in block]
-    environment = {
-        **os.environ,
-        "PATH": os.pathsep.join([str(BIN), os.environ["PATH"]]),
-        "TIMEBALL_URLS": ",".join(shared_cluster.urls),
-    }
+    path = {"PATH": os.pathsep.join([str(BIN), os.environ["PATH"]])}
 
     async def shell(source: str) -> str:
         process = await asyncio.create_subprocess_exec(
             "bash", "-euo", "pipefail", "-c", source,
             cwd=tmp_path,
-            env=environment,
+            env=APP.environment(shared_cluster.urls) | path,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
@@ -200,7 +197,8 @@ async def test_examples_of_the_command_and_webhook_worker_guide_run(
         return printed.decode()
 
     working = await asyncio.create_subprocess_exec(
-        "bash", "-c", "exec " + nightly.strip(), cwd=tmp_path, env=environment,
+        "bash", "-c", "exec " + nightly.strip(), cwd=tmp_path,
+        env=WORKER.environment(shared_cluster.urls) | path,
         stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
@@ -211,7 +209,7 @@ async def test_examples_of_the_command_and_webhook_worker_guide_run(
             return (tmp_path / "backup").exists() and any((tmp_path / "backup").iterdir())
 
         await until(copied)
-        async with Client(shared_cluster.urls, read_your_writes=True) as client:
+        async with DEVELOPER.client(shared_cluster.urls, read_your_writes=True) as client:
             job = await client.job_by_name("nightly-backup", consistency="strong")
 
             async def succeeded() -> bool:

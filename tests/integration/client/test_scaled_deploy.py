@@ -7,6 +7,8 @@ import asyncio
 
 import pytest
 
+from support.api_keys import ADMIN, DEVELOPER
+from support.real_clusters import RealCluster
 from support.tasks.worker_programs import open_project
 from timeball.bench.harness.runner import Runner
 
@@ -48,8 +50,8 @@ def declared_by(release):
 class Shop:
     """Each `tick` submits orders, scales every version, and checks the declarations."""
 
-    def __init__(self, project, client):
-        self.project, self.client = project, client
+    def __init__(self, project, client, admin):
+        self.project, self.client, self.admin = project, client, admin
         self.deployed, self.workers, self.orders = set(), {}, []
         self.in_charge, self.is_open = None, True
 
@@ -59,7 +61,7 @@ class Shop:
     async def tick(self):
         if self.is_open and self.deployed:
             self.orders += [await self.client.enqueue_task("order") for _ in range(2)]
-        versions = await self.client.versions()
+        versions = await self.admin.versions()
         # A drained version stops for good. It is not listed once its workers have stopped.
         self.deployed &= {int(x.name[-1]) for x in versions if x.runs or not x.draining}
         for release in LIMITS:
@@ -81,7 +83,7 @@ class Shop:
             await worker.exit_code()
 
     async def declared(self, versions):
-        client, strong = self.client, {"consistency": "strong"}
+        client, strong = self.admin, {"consistency": "strong"}
         return [
             (await client.limit("api", **strong)).max_concurrency,
             (await client.queue("default", **strong)).max_concurrency,
@@ -110,7 +112,7 @@ class Shop:
         self.in_charge = release
         self.deployed.add(release)
         if release > 1:
-            await self.client.drain_version(f"shop@{release - 1}")
+            await self.admin.drain_version(f"shop@{release - 1}")
         order = await self.client.enqueue_task("order", {"waits": True})
         while not (
             await self.client.execution(order.execution_id, consistency="strong")
@@ -132,19 +134,20 @@ class Shop:
 @pytest.mark.timeout(240)
 async def test_declarations_follow_the_version_in_charge_and_every_worker_stops(tmp_path):
     async with Runner(tmp_path, lambda _: None) as runner:
-        cluster = await runner.cluster()
-        client = await runner.client(cluster.urls, timeout_ms=60_000)
+        cluster = await runner.enter_async_context(RealCluster.in_directory(tmp_path))
+        client = await runner.client(cluster.urls, timeout_ms=60_000, **DEVELOPER.options)
+        admin = await runner.client(cluster.urls, timeout_ms=60_000, **ADMIN.options)
         async with open_project(tmp_path, cluster.urls) as project:
             project.write(TASKS)
-            shop = Shop(project, client)
+            shop = Shop(project, client, admin)
             waiting = {release: await shop.roll_out(release) for release in LIMITS}
             await shop.during(cluster.kill(await cluster.leader()))
             await shop.scale_to_zero()
 
-            await client.resume_version("shop@2")
+            await admin.resume_version("shop@2")
             shop.in_charge = 2
             await shop.tick()
-            await client.drain_version("shop@3")
+            await admin.drain_version("shop@3")
             assert await shop.finish(waiting[3]) == [3, 3]  # only the bad version has a worker
             shop.is_open = True
             assert await shop.finish(waiting[1]) == [1, 1]

@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.api_keys import APP, DEVELOPER
 from support.building import ROOT
-from timeball.client import SyncClient
 
 GUIDE = (ROOT / "docs/guides/schedules.md").read_text("utf-8")
 
@@ -21,7 +21,7 @@ def test_commands_of_the_schedules_guide_run(shared_cluster, tmp_path):
     (tmp_path / "schedules.toml").write_text(schedule_file)
     variables = {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "TIMEBALL_URLS": ",".join(shared_cluster.urls),
+        **DEVELOPER.variables(shared_cluster.urls),
     }
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", "".join(blocks("sh"))],
@@ -37,6 +37,6 @@ def test_commands_of_the_schedules_guide_run(shared_cluster, tmp_path):
     assert "backfilled" in done.stdout
     assert "2 created" in done.stdout
 
-    with SyncClient(shared_cluster.urls) as client:  # the cluster is shared
+    with APP.sync_client(shared_cluster.urls) as client:  # the cluster is shared
         for name in ("backup", "nightly-report", "etl"):
             client.cancel(client.job_by_name(name, consistency="strong").job_id)

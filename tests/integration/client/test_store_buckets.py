@@ -11,6 +11,7 @@ from datetime import timedelta
 import boto3
 import pytest
 
+from support.api_keys import APP, WORKER
 from support.object_stores import KEY, SECRET, FaultyProxy, S3Store, objects_in
 from timeball.client import Client, SyncClient, Unavailable
 from timeball.client.messages import StoreInfo, UnusedValues
@@ -76,7 +77,8 @@ async def test_an_enqueue_ends_at_its_time_limit_although_the_bucket_never_respo
 ):
     monkeypatch.setenv("TIMEBALL_STORE", proxy.url)
     proxy.fault = lambda method, _: "stall" if method == "PUT" else None
-    client, began_s = kind(shared_cluster.urls, timeout_ms=timedelta(seconds=4)), time.monotonic()
+    client = kind(shared_cluster.urls, timeout_ms=timedelta(seconds=4), **APP.options)
+    began_s = time.monotonic()
 
     async def enqueue():
         if kind is Client:
@@ -140,7 +142,7 @@ async def test_a_clean_up_says_what_to_do_about_versions(server, shared_cluster,
     s3.create_bucket(Bucket="versions")
     s3.put_bucket_versioning(Bucket="versions", VersioningConfiguration={"Status": "Enabled"})
     s3.close()
-    async with Client(shared_cluster.urls) as client:
+    async with WORKER.client(shared_cluster.urls) as client:
         for bucket in ("values", "versions"):
             monkeypatch.setenv("TIMEBALL_STORE", server.url.replace("values", bucket))
             result = await client.clean_store()

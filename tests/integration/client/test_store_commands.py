@@ -1,16 +1,16 @@
 """The default store of a development cluster, with API keys, and `timeball store`."""
 
 import json
-import os
 
 import pytest
 
+from support.api_keys import ADMIN, WORKER, key_for
+from support.real_clusters import RealCluster
 from timeball.bench.harness.runner import run_timeball
 from timeball.client import Client, Cron, Unavailable, Worker, task
 from timeball.client.messages import NewStep, StoredPrefixes, UnusedValues
 from timeball.client.transport.flow import HttpCall, encode
 from timeball.cluster.config import DEVELOPMENT_STORE
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
@@ -26,16 +26,16 @@ def shout(text: str, secret: str) -> str:
 async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tmp_path):
     (tmp_path / DEVELOPMENT_STORE).mkdir()
     async with (
-        LocalCluster.in_directory(tmp_path, names=["a"], auth=True) as cluster,
-        Client(cluster.urls, api_key=cluster.api_key) as admin,
+        RealCluster.in_directory(tmp_path, names=["a"]) as cluster,
+        ADMIN.client(cluster.urls) as admin,
     ):
         keys = {
             role: (await admin.create_api_key(role, role, queues="default")).key
             for role in ("submit", "work")
         }
         async with (
-            Client(cluster.urls, api_key=keys["submit"]) as submitter,
-            Client(cluster.urls, api_key=keys["work"]) as client,
+            Client(cluster.urls, ca_file=cluster.ca_file, api_key=keys["submit"]) as submitter,
+            Client(cluster.urls, ca_file=cluster.ca_file, api_key=keys["work"]) as client,
             Worker(client, tasks=[shout]),
         ):
             job = await shout.submit(submitter, "a" * 2_000_000, "s" * 1_100_000)
@@ -44,8 +44,7 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
             assert (await client._call(FIND_UNUSED)).prefixes == ["0" * 16]
 
         async def run(*words):
-            variables = {**os.environ, "TIMEBALL_API_KEY": cluster.api_key}
-            return await run_timeball(*words, "--url", cluster.urls[0], env=variables)
+            return await run_timeball(*words, env=key_for(words).environment(cluster.urls))
 
         assert '"text":"<stored, 1.9 MiB>"' in await run("execution", "get", job.id)
         assert await run("store", "get", job.id) == "A" * 2_000_000
@@ -61,9 +60,9 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
 
 
 async def test_no_value_is_unused_while_a_node_is_down(tmp_path):
-    async with LocalCluster.in_directory(tmp_path, auth=True) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         leader = await cluster.leader()
-        async with Client([cluster.url(leader)], api_key=cluster.api_key) as client:
+        async with WORKER.client([cluster.url(leader)]) as client:
             assert (await client._call(FIND_UNUSED)).prefixes == ["0" * 16]
             await cluster.kill(next(name for name in cluster.names if name != leader))
             with pytest.raises(Unavailable):

@@ -12,7 +12,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from support.api_keys import ADMIN, TESTER, WORKER
 from support.object_stores import DirectoryStore, S3Store, objects_in
+from support.real_clusters import RealCluster
 from support.tasks import large
 from timeball.bench.harness.runner import Runner
 from timeball.client import InvalidRequest, OutcomeUnknown, Unavailable
@@ -51,10 +53,10 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
     monkeypatch.setenv("PYTHONPATH", str(Path(large.__file__).parents[2]), os.pathsep)
     async with Runner(tmp_path, lambda _: None) as runner:
         runner.push_async_callback(store.remove)
-        cluster, _ = await asyncio.gather(
-            runner.cluster(limits={"keep_finished": 1}), store.start()
-        )
-        client = await runner.client(cluster.urls, timeout_ms=LIMIT_S * 1_000)
+        cluster = RealCluster.in_directory(tmp_path, limits={"keep_finished": 1})
+        await asyncio.gather(runner.enter_async_context(cluster), store.start())
+        WORKER.export(monkeypatch, cluster.urls)
+        client = await runner.client(cluster.urls, timeout_ms=LIMIT_S * 1_000, **TESTER.options)
         workers = runner.workers(large.work, cluster.urls, 4_000)
         await workers.add()
         await workers.add()
@@ -118,7 +120,8 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
         # Each argument, checkpoint and result is still there, and is known to be in use.
         assert (await client.clean_store()).kept == 3 * TASKS
 
-        await client.update_queue("large", archive_keep_ms=1_000)
+        admin = await runner.client(cluster.urls, **ADMIN.options)
+        await admin.update_queue("large", archive_keep_ms=1_000)
         await client.create(queue="other")  # it displaces the last job from memory
         [other] = (await client.claim(worker="test", queue="other", wait_ms=10_000)).executions
         await client.complete([Success(other.execution_id, other.token)])

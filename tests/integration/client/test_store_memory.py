@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from support.api_keys import APP, WORKER
 from support.object_stores import DirectoryStore, S3Store
+from support.real_clusters import RealCluster
 from support.tasks import large
 from timeball.bench.harness.runner import Runner
 
@@ -43,8 +45,10 @@ async def test_moving_a_value_takes_at_most_three_times_its_size(store_kind, tmp
     monkeypatch.setenv("PYTHONPATH", str(Path(large.__file__).parents[2]), os.pathsep)
     async with Runner(tmp_path, lambda _: None) as runner:
         runner.push_async_callback(store.remove)
-        cluster, _ = await asyncio.gather(runner.cluster(names=["a"]), store.start())
-        client = await runner.client(cluster.urls, timeout_ms=120_000)
+        cluster = RealCluster.in_directory(tmp_path, names=["a"])
+        await asyncio.gather(runner.enter_async_context(cluster), store.start())
+        WORKER.export(monkeypatch, cluster.urls)
+        client = await runner.client(cluster.urls, timeout_ms=120_000, **APP.options)
         workers = runner.workers(large.work, cluster.urls, 60_000)
         await workers.add()
         pid = workers.started[0].pid

@@ -8,20 +8,21 @@ import sys
 import termios
 from subprocess import PIPE
 
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import APP, READER
+from support.real_clusters import RealCluster
 
 TOP = (sys.executable, "-P", "-m", "timeball.client.cli", "top")
 
 
 async def test_top_follows_a_leader_change_and_restores_the_terminal(tmp_path):
-    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with RealCluster.in_directory(tmp_path) as cluster, APP.client(cluster.urls) as client:
         leader = await cluster.leader()
         urls = ("--url", cluster.url(leader), "--url", ",".join(cluster.urls))
+        env = READER.environment(cluster.urls)
         await client.create(queue="before")
         await cluster.caught_up()
         for flags in ((), ("--json",)):
-            piped = await asyncio.create_subprocess_exec(*TOP, *urls, *flags, stdout=PIPE)
+            piped = await asyncio.create_subprocess_exec(*TOP, *urls, *flags, stdout=PIPE, env=env)
             text = (await piped.communicate())[0].decode()
             assert (piped.returncode, "\x1b" in text, "before" in text) == (0, False, True)
         assert json.loads(text)["errors"] == {}
@@ -42,7 +43,7 @@ async def test_top_follows_a_leader_change_and_restores_the_terminal(tmp_path):
             stdin=theirs,
             stdout=theirs,
             stderr=theirs,
-            env={**os.environ, "TERM": "xterm"},
+            env=env | {"TERM": "xterm"},
         )
         try:
             await until("3/3 nodes")

@@ -7,15 +7,13 @@ from datetime import timedelta
 
 import pytest
 
+from support.api_keys import APP, DEVELOPER, real_worker
 from support.tasks import blocked
 from timeball import TaskFailed, configure, current_execution, task
 from timeball.client import (
-    Client,
     Outbox,
     ReplyTimeout,
     Retry,
-    SyncClient,
-    Worker,
     current_client,
     current_sync_client,
     use_client,
@@ -28,8 +26,8 @@ BRIEFLY = timedelta(milliseconds=200)
 
 
 @asynccontextmanager
-async def working(cluster, *tasks):
-    async with Client(cluster.urls) as client, Worker(client, tasks=tasks):
+async def working(cluster, *tasks, key=APP):
+    async with key.client(cluster.urls) as client, real_worker(client, tasks=tasks):
         yield client
 
 
@@ -46,7 +44,7 @@ async def test_state_after_a_stream_has_ended_is_never_older(shared_cluster):
     urls = sorted(shared_cluster.urls, key=lambda url: url == leader)
 
     def follow():
-        with SyncClient(urls) as client:
+        with APP.sync_client(urls) as client:
             for _ in range(5):
                 job = speak.submit(client)
                 assert (list(job.stream("out")), job.state()) == (["word"], "succeeded")
@@ -56,7 +54,7 @@ async def test_state_after_a_stream_has_ended_is_never_older(shared_cluster):
 
 
 async def test_blocking_and_async_calls_of_a_process_share_what_they_have_seen(shared_cluster):
-    configure(shared_cluster.urls)
+    configure(shared_cluster.urls, **APP.options)
     try:
         await blocked.never.aenqueue()
         assert current_sync_client().seen_index == current_client().seen_index > 0
@@ -66,7 +64,10 @@ async def test_blocking_and_async_calls_of_a_process_share_what_they_have_seen(s
 
 async def test_reader_with_a_time_limit_raises_and_can_go_on(shared_cluster):
     def read_blocking(execution_id):
-        with SyncClient(shared_cluster.urls) as client, pytest.raises(TimeoutError, match="wait"):
+        with (
+            APP.sync_client(shared_cluster.urls) as client,
+            pytest.raises(TimeoutError, match="wait"),
+        ):
             list(client.stream(execution_id, "out", wait_ms=BRIEFLY))
 
     async with working(shared_cluster, speak) as client:
@@ -87,8 +88,11 @@ async def test_reader_with_a_time_limit_raises_and_can_go_on(shared_cluster):
 
 
 @pytest.mark.parametrize("how", ["result", "stream", "late", "own client", "events"])
-async def test_cancel_ends_a_wait_of_a_plain_task_and_its_clean_up_works(shared_cluster, how):
-    async with working(shared_cluster, blocked.block) as client:
+async def test_cancel_ends_a_wait_of_a_plain_task_and_its_clean_up_works(
+    shared_cluster, how, monkeypatch
+):
+    DEVELOPER.export(monkeypatch, shared_cluster.urls)  # for the task's own client
+    async with working(shared_cluster, blocked.block, key=DEVELOPER) as client:
         job = await blocked.block.submit(client, how, shared_cluster.urls)
         async with aclosing(aiter(job.stream("state"))) as states:
             await anext(states)
@@ -151,7 +155,7 @@ async def test_blocking_waits_in_an_async_task_are_refused_at_once(shared_cluste
         items = client.stream(job.id, "out", wait_ms=BRIEFLY)
         assert await asyncio.to_thread(error_of, lambda: list(items)) is TimeoutError
 
-    with SyncClient(shared_cluster.urls) as own:
+    with APP.sync_client(shared_cluster.urls) as own:
         async with working(shared_cluster, wait_in_loop) as client:
             job = await wait_in_loop.with_options(retry=Retry(1)).submit(client)
             await job.result(wait=MAX_WAIT)
@@ -173,7 +177,7 @@ async def test_other_bounded_waits_in_an_async_task_work_and_warn_once(shared_cl
             with use_client(own), pytest.raises(RuntimeError, match="would block"):
                 list(row.stream("out"))  # it would wait for the relay without a limit
 
-    with SyncClient(shared_cluster.urls) as own, pytest.warns(match="event loop") as warned:
+    with APP.sync_client(shared_cluster.urls) as own, pytest.warns(match="event loop") as warned:
         async with working(shared_cluster, wait_briefly) as client:
             await (await wait_briefly.submit(client)).result(wait=MAX_WAIT)
     assert [each.filename for each in warned] == [__file__] * 6

@@ -6,12 +6,14 @@ import os
 import re
 import signal
 import time
-import urllib.request
 from collections import Counter
+from urllib.request import Request, urlopen
 
 import pytest
 import pytest_asyncio
 
+from support.api_keys import READER
+from support.certificates import trusting_context
 from support.tasks.worker_programs import free_dev_port, open_project
 from timeball.client import Outbox
 from timeball.cluster.dev.local_cluster import LOOPBACK, port_problem
@@ -135,8 +137,8 @@ async def test_first_signal_drains_the_workers_and_a_second_releases_their_jobs(
 async def test_until_empty_ends_all_processes_after_the_last_job(project, shared_cluster):
     slow = await project.submit(until="go")
     for url in shared_cluster.urls:  # as KEDA reads it
-        path = f"{url}/v1/queues/{project.queue}/slots"
-        with await asyncio.to_thread(urllib.request.urlopen, path) as response:
+        request = Request(f"{url}/v1/queues/{project.queue}/slots", headers=READER.headers)
+        with await asyncio.to_thread(urlopen, request, context=trusting_context()) as response:
             assert json.load(response)["usable_slots"] == 1
     worker = await project.run("worker tasks --processes 2 --until-empty")
     await worker.ready(2)
@@ -216,7 +218,7 @@ async def test_another_process_relays_the_outbox_when_the_first_is_terminated(pr
     worker = await project.run(f"worker tasks --processes 2 --name {project.queue}")
     await worker.ready(2)
     [second] = await worker.expect(r"-2 is ready \(process (\d+)")
-    await project.client.terminate_worker(f"{project.queue}-1")
+    await project.terminate_worker(f"{project.queue}-1")
     await worker.expect(f"connected {second}")
     worker.process.terminate()
     assert await worker.exit_code() == 0
@@ -225,7 +227,7 @@ async def test_another_process_relays_the_outbox_when_the_first_is_terminated(pr
 async def test_terminated_worker_process_is_not_replaced(project):
     worker = await project.run(f"worker tasks --max-jobs 9 --name {project.queue}")
     await worker.ready()
-    await project.client.terminate_worker(project.queue)
+    await project.terminate_worker(project.queue)
     assert await worker.exit_code() == 0
 
 

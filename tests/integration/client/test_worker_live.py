@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 from integration.client.worker_handlers import crash_with_child, square_in_pool, start_children
 
-from timeball.client import After, Client, NewJob, Retry, Worker, task
+from support.api_keys import APP, DEVELOPER, WORKER, real_worker
+from timeball.client import After, NewJob, Retry, task
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -54,11 +55,11 @@ async def test_leases_survive_a_handler_that_blocks_the_loop(shared_cluster, que
     async def neighbour() -> None:
         await asyncio.sleep(0.1)
 
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         jobs = [await neighbour.submit(client), await block.submit(client)]
         jobs.append(await neighbour.with_options(schedule=After(delay_ms=400)).submit(client))
         late = await neighbour.with_options(timeout_ms=2_500, retry=ONCE, priority=9).submit(client)
-        async with Worker(client, tasks=[block, neighbour], lease_ms=4_000, prefetch=0):
+        async with real_worker(client, tasks=[block, neighbour], lease_ms=4_000, prefetch=0):
             views = [await client.wait(job.execution_id) for job in jobs]
             timed_out = await client.wait(late.execution_id)
     assert [(view.state, view.attempts_used) for view in views] == [("succeeded", 1)] * 3
@@ -76,15 +77,15 @@ async def test_blocked_worker_releases_its_prefetched_jobs(shared_cluster, queue
         assert taken_over.wait(30)
 
     async def take_over():
-        async with Client(shared_cluster.urls) as client:
+        async with WORKER.client(shared_cluster.urls) as client:
             claimed = await client.claim(worker="other", queue=queue, wait_ms=30_000)
             if claimed.executions:
                 taken_over.set()
 
     other = threading.Thread(target=lambda: asyncio.run(take_over()))
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         first, _ = await client.create_many([NewJob(queue=queue, partition_key="k")] * 2)
-        async with Worker(client, queue, block, concurrency=1, prefetch=1, lease_ms=60_000):
+        async with real_worker(client, queue, block, concurrency=1, prefetch=1, lease_ms=60_000):
             assert (await client.wait(first.execution_id)).state == "succeeded"
     other.join()
 
@@ -94,8 +95,8 @@ async def test_the_children_of_a_process_task_end_with_it(shared_cluster, queue,
     path = tmp_path / "pids"
     handler = crash_with_child if ending == "crashes" else start_children
     async with (
-        Client(shared_cluster.urls) as client,
-        Worker(client, queue, handler, run_in="process", concurrency=1),
+        APP.client(shared_cluster.urls) as client,
+        real_worker(client, queue, handler, run_in="process", concurrency=1),
     ):
         if ending == "times out":  # start the process first: that can take long
             await client.wait((await client.create(queue=queue)).execution_id)
@@ -114,9 +115,9 @@ async def test_the_children_of_a_process_task_end_with_it(shared_cluster, queue,
 
 
 async def test_a_process_task_may_use_multiprocessing(shared_cluster, queue):
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         job = await client.create(queue=queue, payload=[1, 2, 3], retry=ONCE)
-        async with Worker(client, queue, square_in_pool, run_in="process"):
+        async with real_worker(client, queue, square_in_pool, run_in="process"):
             assert (await client.wait(job.execution_id, wait_ms=60_000)).result == [1, 4, 9]
 
 
@@ -124,9 +125,10 @@ async def test_a_process_task_may_use_multiprocessing(shared_cluster, queue):
 async def test_a_task_can_terminate_a_child_that_it_has_forked(shared_cluster, queue, run_in):
     program = Path(__file__).with_name("worker_handlers.py")
     command = [sys.executable, program, ",".join(shared_cluster.urls), queue]
-    async with Client(shared_cluster.urls) as client:
+    async with APP.client(shared_cluster.urls) as client:
         job = await client.create(queue=queue, retry=ONCE)
-        with subprocess.Popen([*command, "terminate_forked_child", run_in]) as worker:  # noqa: ASYNC220
+        command += ["terminate_forked_child", run_in]
+        with subprocess.Popen(command, env=WORKER.environment(shared_cluster.urls)) as worker:  # noqa: ASYNC220
             try:
                 view = await client.wait(job.execution_id, wait_ms=60_000)
             finally:
@@ -140,24 +142,24 @@ async def test_a_killed_worker_leaves_no_child_and_its_unstarted_jobs_all_run(
     path = tmp_path / "pids"
     job = NewJob(queue=queue, payload={"path": str(path), "hang": True}, retry=ONCE)
     program = Path(__file__).with_name("worker_handlers.py")
-    async with Client(shared_cluster.urls) as client:
+    async with DEVELOPER.client(shared_cluster.urls) as client:
         jobs = await client.create_many([job] * 6)
         command = [sys.executable, program, ",".join(shared_cluster.urls), queue]
-        with subprocess.Popen(command) as doomed:  # noqa: ASYNC220
+        with subprocess.Popen(command, env=WORKER.environment(shared_cluster.urls)) as doomed:  # noqa: ASYNC220
             try:
                 await until(lambda: pids_in(path))
                 assert (await client.queue(queue, consistency="strong")).leased == 6
             finally:
                 doomed.kill()
-        async with Worker(client, queue, lambda context: None):
+        async with real_worker(client, queue, lambda context: None):
             states = [(await client.wait(one.execution_id)).state for one in jobs]
     assert sorted(states) == ["dead"] + ["succeeded"] * 5
     await until(lambda: not any(map(is_running, pids_in(path))))
 
 
 async def test_a_worker_runs_in_a_thread_and_is_stopped_from_another(shared_cluster, queue):
-    async with Client(shared_cluster.urls) as client:
-        worker = Worker(client, queue, lambda context: "done")
+    async with APP.client(shared_cluster.urls) as client:
+        worker = real_worker(client, queue, lambda context: "done")
         running = asyncio.create_task(asyncio.to_thread(asyncio.run, worker.run()))
         job = await client.create(queue=queue)
         assert (await client.wait(job.execution_id)).result == "done"
@@ -177,8 +179,8 @@ async def test_all_workers_stop_on_a_signal_without_the_calls_that_windows_lacks
     monkeypatch.delattr("os.pidfd_open", raising=False)  # some builds for Linux lack it too
     for name in ("select.poll", "os.killpg", "os.setsid", "os.WNOHANG"):
         monkeypatch.delattr(name)
-    async with Client(shared_cluster.urls) as client:
-        workers = [Worker(client, queue, lambda context: "done") for _ in range(2)]
+    async with APP.client(shared_cluster.urls) as client:
+        workers = [real_worker(client, queue, lambda context: "done") for _ in range(2)]
         running = asyncio.gather(*(worker.run() for worker in workers))
         job = await client.create(queue=queue)
         assert (await client.wait(job.execution_id)).result == "done"

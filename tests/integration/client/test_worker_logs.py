@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from timeball.client import Client, Retry
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import DEVELOPER, WORKER
+from support.real_clusters import RealCluster
+from timeball.client import Retry
 
 MAIN = "from timeball.client.cli import main; main()"
 COMMAND = r"printf 'first\nFORGED ERROR\n' >&2; exit 1"
@@ -19,13 +20,14 @@ async def test_every_worker_log_line_is_a_record_with_a_timezone_aware_timestamp
     tmp_path, log_format
 ):
     async with (
-        LocalCluster.in_directory(tmp_path, names=("a",)) as cluster,
-        Client(cluster.urls) as client,
+        RealCluster.in_directory(tmp_path, names=("a",)) as cluster,
+        DEVELOPER.client(cluster.urls) as client,
     ):
         await client.create(retry=Retry(max_attempts=1))
         worker = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-c", MAIN, "worker", "--url", cluster.url("a")),
+            *(sys.executable, "-P", "-c", MAIN, "worker"),
             *("--exec", COMMAND, "--log-format", log_format),
+            env=WORKER.environment(cluster.urls),
             stderr=asyncio.subprocess.PIPE,
         )
         try:
@@ -70,14 +72,14 @@ def in_process(card: str):
 async def test_lines_of_a_task_name_its_job_and_keep_extra(tmp_path, shared_cluster, log_format):
     (tmp_path / "talking.py").write_text(TASKS)
     worker = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-c", MAIN, "worker", "talking", "--url", shared_cluster.urls[0]),
-        *("--log-format", log_format),
+        *(sys.executable, "-P", "-c", MAIN, "worker", "talking", "--log-format", log_format),
+        env=WORKER.environment(shared_cluster.urls[0]),
         cwd=tmp_path,
         stderr=asyncio.subprocess.PIPE,
     )
     ended = {}
     try:
-        async with Client(shared_cluster.urls) as client:
+        async with DEVELOPER.client(shared_cluster.urls) as client:
             for name in ("in_loop", "in_thread", "in_process"):
                 payload = {"task": name, "args": {"card": "4111-secret"}}
                 job = await client.create(

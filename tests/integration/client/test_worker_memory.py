@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from support.api_keys import APP, WORKER
 from support.building import ROOT
 from support.tasks import endings
-from timeball.client import SyncClient
 
 JOBS = int(os.environ.get("MEMORY_JOBS", "16"))
 SIZE, SLOTS = 20_000_000, int(os.environ.get("MEMORY_SLOTS", "2"))
@@ -48,9 +48,9 @@ def peak_after(client, worker, task, how, size, count):
 def test_a_worker_stays_within_twice_its_idle_memory_plus_its_running_jobs(shared_cluster, task):
     program = Path(sys.executable).with_name("timeball")
     command = [program, "worker", endings.__name__, f"--concurrency={SLOTS}"]
-    variables = {**os.environ, "TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+    variables = WORKER.environment(shared_cluster.urls)
     with (
-        SyncClient(shared_cluster.urls) as client,
+        APP.sync_client(shared_cluster.urls) as client,
         subprocess.Popen(command, cwd=ROOT / "tests", env=variables) as worker,
     ):
         try:

@@ -3,9 +3,9 @@
 import pytest
 import pytest_asyncio
 
+from support import api_keys
+from support.real_clusters import RealCluster
 from support.tasks.worker_programs import open_project
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -37,19 +37,14 @@ WORKER = "worker tasks --api-key-file worker.key --ca-file ca.pem"
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("secure")
-    async with LocalCluster.in_directory(directory, names=("a",), secure=True) as started:
+    async with RealCluster.in_directory(directory, names=("a",)) as started:
         yield started
 
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def project(tmp_path, cluster):
-    async with (
-        Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as admin,
-        open_project(tmp_path, cluster.urls) as project,
-    ):
-        project.client = admin
-        created = await admin.create_api_key(project.queue, "work")
-        (tmp_path / "worker.key").write_text(created.key)
+    async with open_project(tmp_path, cluster.urls) as project:
+        (tmp_path / "worker.key").write_text(api_keys.WORKER.secret)
         (tmp_path / "ca.pem").write_bytes(cluster.ca_file.read_bytes())
         project.write(TASKS)
         yield project

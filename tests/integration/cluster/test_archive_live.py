@@ -11,19 +11,19 @@ from pathlib import Path
 
 import pytest
 
+from support.api_keys import ADMIN, READER, TESTER
+from support.real_clusters import RealCluster
 from timeball.bench.harness.probes import children_of
-from timeball.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import NewJob, Success
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 TIMEBALL = Path(sys.executable).with_name("timeball")
 FORGETFUL = {"keep_finished": 0}
 
 
-def connect(cluster, urls=None, **options):
-    return Client(urls or cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file, **options)
+def connect(cluster, **options):
+    return TESTER.client(cluster.urls, **options)
 
 
 async def timeball(*arguments, environment=None):
@@ -69,7 +69,7 @@ def has_ended(pid):
 
 
 async def test_archive_survives_process_kills_stalls_write_errors_and_a_node_restart(tmp_path):
-    async with LocalCluster.in_directory(tmp_path, names=("a",), limits=FORGETFUL) as cluster:
+    async with RealCluster.in_directory(tmp_path, names=("a",), limits=FORGETFUL) as cluster:
         ids = await run_jobs(cluster, 600)
         await archive_reaches(cluster, "a", "complete", 600)
 
@@ -107,10 +107,10 @@ async def test_archive_survives_process_kills_stalls_write_errors_and_a_node_res
 
 async def test_lost_archive_is_refilled_from_peers_and_included_in_a_backup(tmp_path):
     file = tmp_path / "cluster.backup"
-    async with LocalCluster.in_directory(tmp_path / "old", secure=True, limits=FORGETFUL) as old:
+    async with RealCluster.in_directory(tmp_path / "old", limits=FORGETFUL) as old:
         ids = await run_jobs(old, 2_500)
         await archive_reaches(old, "c", "complete", 2_500)
-        async with connect(old, old.url("c")) as client:
+        async with ADMIN.client(old.url("c")) as client:
             await client.take_snapshot()
         async with asyncio.timeout(30):
             while not list(old.settings.data_dir("c").glob("snapshot-*")):  # noqa: ASYNC110
@@ -123,7 +123,7 @@ async def test_lost_archive_is_refilled_from_peers_and_included_in_a_backup(tmp_
         command = ("cluster", "backup", file, "--url", old.url("c"))
         await timeball(*command, environment=old.client_environment)
 
-    new = LocalCluster.in_directory(tmp_path / "new", names=("x",), limits=FORGETFUL)
+    new = RealCluster.in_directory(tmp_path / "new", names=("x",), limits=FORGETFUL)
     assert "executions: 2,500" in await timeball(
         "restore", file, "--config", new.config, "--node", "x"
     )
@@ -132,4 +132,6 @@ async def test_lost_archive_is_refilled_from_peers_and_included_in_a_backup(tmp_
         assert (await archive_reaches(new, "x", "complete", 2_505)).detail == ""
         assert {(await client.execution(one)).state for one in ids[::100]} == {"succeeded"}
         assert (await client.statistics()).series[0].total.succeeded == 2_505
-        assert "complete, 2,505 executions" in await timeball("cluster", "--url", new.urls[0])
+        assert "complete, 2,505 executions" in await timeball(
+            "cluster", environment=READER.variables(new.urls)
+        )

@@ -9,16 +9,17 @@ import json
 
 from click.testing import CliRunner
 
-from timeball.client import After, Client, NewJob
+from support.api_keys import ADMIN, APP, ON_CALL, READER, STORED_KEYS
+from support.real_clusters import RealCluster
+from timeball.client import After, NewJob
 from timeball.client.cli.app import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 CALL = {"task": "charge", "args": {"card": "4242-4242"}, "sensitive": ["card"]}
 
 
 async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_a_restart(tmp_path):
     async def timeball(*arguments, urls=None):
-        environment = {"TIMEBALL_URLS": ",".join(urls or cluster.urls), "TIMEBALL_API_KEY": key}
+        environment = ADMIN.variables(urls or cluster.urls)
         result = await asyncio.to_thread(CliRunner().invoke, main, arguments, env=environment)
         assert result.exit_code == 0, result.output
         return result.stdout
@@ -28,9 +29,8 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
         started.set()
         await client.cancel(job.job_id)
 
-    cluster, started = LocalCluster.in_directory(tmp_path, auth=True), asyncio.Event()
-    key = cluster.api_key
-    async with cluster, Client(cluster.urls, api_key=key, timeout_ms=120_000) as client:
+    cluster, started = RealCluster.in_directory(tmp_path), asyncio.Event()
+    async with cluster, ADMIN.client(cluster.urls, timeout_ms=120_000) as client:
         later = After(3_600_000)
         jobs = [await client.create(queue="mail", payload=CALL, schedule=later) for _ in range(30)]
         leader = await cluster.leader()
@@ -40,7 +40,7 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
         assert "4242-4242" not in await timeball("job", "get", jobs[0].job_id, urls=follower)
         shown = await timeball("job", "get", jobs[1].job_id, "--show-sensitive", urls=follower)
         assert "4242-4242" in shown
-        async with Client(follower, api_key=key) as local:
+        async with ADMIN.client(follower) as local:
             await local.take_snapshot()
 
         working = asyncio.gather(*map(operate, jobs))
@@ -56,6 +56,7 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
             (action, (x.job_id,)) for x in jobs for action in ("pauseExecution", "cancelJob")
         ]
         expected += [("revealArguments", (jobs[1].job_id,)), ("takeSnapshot", ())]
+        expected += [("createApiKey", ())] * len(STORED_KEYS)
         assert sorted((one.action, one.job_ids) for one in found) == sorted(expected)
         assert {one.actor for one in found} == {(await client.identity()).key_name}
 
@@ -68,13 +69,13 @@ async def test_audit_log_has_each_acknowledged_action_once_after_a_failover_and_
 
 
 async def test_audit_commands_warn_of_dropped_entries_on_standard_error(tmp_path):
-    cluster = LocalCluster.in_directory(tmp_path, names=("a",))
+    cluster = RealCluster.in_directory(tmp_path, names=("a",))
     with (tmp_path / "timeball.toml").open("a") as config:
         config.write("\n[limits]\nkeep_audit_bytes = 65_536\n")
-    async with cluster, Client(cluster.urls) as client:
+    async with cluster, ON_CALL.client(cluster.urls) as on_call, APP.client(cluster.urls) as client:
         jobs = await client.create_many([NewJob()] * 150)
-        await asyncio.gather(*(client.cancel(job.job_id) for job in jobs))
-        environment = {"TIMEBALL_URLS": cluster.urls[0]}
+        await asyncio.gather(*(on_call.cancel(job.job_id) for job in jobs))
+        environment = READER.variables(cluster.urls)
         for arguments in ("audit list", "audit list --json", "audit export"):
             result = await asyncio.to_thread(CliRunner().invoke, main, arguments, env=environment)
             assert result.exit_code == 0, result.output

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from support.api_keys import ADMIN
+from support.real_clusters import RealCluster
 from timeball.client import Client
 from timeball.client.errors import EventsGone, PermissionDenied, TimeballError
 from timeball.client.messages import Hold, NewJob, Success
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 TIMEBALL = Path(sys.executable).with_name("timeball")
@@ -46,7 +47,7 @@ async def read_only_key(cluster):
 
 async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_one(tmp_path):
     file = tmp_path / "cluster.backup"
-    async with LocalCluster.in_directory(tmp_path / "old", secure=True) as old:
+    async with RealCluster.in_directory(tmp_path / "old") as old:
         async with connect(old) as client:
             reader = await read_only_key(old)
             await client.create(payload="running")
@@ -63,7 +64,7 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
             with pytest.raises(PermissionDenied):
                 await client.backup(tmp_path / "not allowed")
 
-    new = LocalCluster.in_directory(tmp_path / "new", names=("x", "y", "z"), secure=True)
+    new = RealCluster.in_directory(tmp_path / "new", names=("x", "y", "z"))
     for name in new.names:
         await timeball("restore", file, "--config", new.config, "--node", name)
     async with new, connect(new) as client:
@@ -83,8 +84,8 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
 
 
 async def test_a_stalled_download_blocks_no_writes_and_ends_with_its_connection(tmp_path):
-    async with LocalCluster.in_directory(tmp_path, names=("a",)) as cluster:
-        async with Client(cluster.urls) as client:
+    async with RealCluster.in_directory(tmp_path, names=("a",)) as cluster:
+        async with ADMIN.client(cluster.urls) as client:
             await client.create_many([NewJob(payload="x" * 60_000)] * 500)
             url = f"{cluster.url('a')}/v1/cluster/backup"
             async with cluster.session() as session, session.post(url) as stalled:
@@ -98,10 +99,10 @@ async def test_a_stalled_download_blocks_no_writes_and_ends_with_its_connection(
 
 
 async def test_a_node_without_a_quorum_serves_no_backup(tmp_path):
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         await cluster.kill("b")
         await cluster.kill("c")
-        async with Client(cluster.url("a"), timeout_ms=2_000) as client:
+        async with ADMIN.client(cluster.url("a"), timeout_ms=2_000) as client:
             with pytest.raises(TimeballError):
                 await client.backup(tmp_path / "stale.backup")
     assert not list(tmp_path.glob("*stale*"))

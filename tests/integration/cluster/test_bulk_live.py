@@ -5,12 +5,13 @@ import json
 
 from click.testing import CliRunner
 
+from support.api_keys import DEVELOPER, key_for
+from support.real_clusters import RealCluster
 from timeball.bench.bulk import LATE_JOBS, Trial
 from timeball.bench.harness.runner import Runner
-from timeball.client import NewJob, SyncClient
+from timeball.client import NewJob
 from timeball.client.cli import main
 from timeball.client.messages import After
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 
 async def test_bulk_cancel_is_exact_when_the_leader_is_killed_half_way(tmp_path):
@@ -22,11 +23,13 @@ async def test_bulk_cancel_is_exact_when_the_leader_is_killed_half_way(tmp_path)
 
 def use_the_commands(url):
     def run(words, typed=None, code=0):
-        result = CliRunner().invoke(main, words.split(), input=typed, env={"TIMEBALL_URLS": url})
+        result = CliRunner().invoke(
+            main, words.split(), input=typed, env=key_for(words).variables(url)
+        )
         assert result.exit_code == code, result.output
         return result.output
 
-    with SyncClient(url) as client:
+    with DEVELOPER.sync_client(url) as client:
         later = After(3_600_000)
         jobs = [NewJob(queue="mail", task=task, schedule=later) for task in "aab"]
         job_id = client.create_many(jobs)[0].job_id
@@ -48,5 +51,5 @@ def use_the_commands(url):
 
 
 async def test_bulk_commands_show_the_matches_and_ask_before_they_act(tmp_path):
-    async with LocalCluster.in_directory(tmp_path, names=["a"]) as cluster:
+    async with RealCluster.in_directory(tmp_path, names=["a"]) as cluster:
         await asyncio.to_thread(use_the_commands, cluster.urls[0])

@@ -8,13 +8,13 @@ import struct
 import time
 from pathlib import Path
 
-import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from support.api_keys import READER, WORKER, key_for
+from support.real_clusters import RealCluster
 from timeball.client import After, Client, Every
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.real_commands  # `SHIFTED_CLOCK` reads the command line
 WEEK_MS = 7 * 86_400_000
@@ -47,12 +47,14 @@ def set_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 
 async def get(url: str) -> tuple[int, str]:
-    async with aiohttp.ClientSession() as session, session.get(url) as response:
+    async with READER.session() as session, session.get(url) as response:
         return response.status, await response.text()
 
 
 async def command(url: str, *arguments: str, exit_code: int = 0) -> str:
-    result = await asyncio.to_thread(CliRunner().invoke, main, [*arguments, "--url", url])
+    result = await asyncio.to_thread(
+        CliRunner().invoke, main, arguments, env=key_for(arguments).variables(url)
+    )
     assert result.exit_code == exit_code, result.output
     return result.output
 
@@ -65,8 +67,8 @@ async def claimed(client: Client, queue: str, wait_ms: int) -> list[str]:
 async def test_leader_clock_ten_years_ahead_does_not_make_jobs_fire_early(
     tmp_path: Path, set_clock
 ) -> None:
-    cluster = LocalCluster.in_directory(tmp_path / "cluster")
-    async with cluster, Client(cluster.urls) as client:
+    cluster = RealCluster.in_directory(tmp_path / "cluster")
+    async with cluster, WORKER.client(cluster.urls) as client:
         await client.create(queue="next-week", schedule=After(WEEK_MS))
         await client.create(queue="recurring", schedule=Every(500))
         wrong = await cluster.leader()
@@ -94,15 +96,15 @@ async def test_leader_clock_ten_years_ahead_does_not_make_jobs_fire_early(
 async def test_log_time_in_the_future_is_reported_and_fixed_by_repair_time(
     tmp_path: Path, set_clock
 ) -> None:
-    cluster = LocalCluster.in_directory(tmp_path / "cluster", names=("a",))
+    cluster = RealCluster.in_directory(tmp_path / "cluster", names=("a",))
     url = cluster.url("a")
-    async with cluster, Client(url) as client:
+    async with cluster, WORKER.client(url) as client:
         next_week = await client.create(queue="next-week", schedule=After(WEEK_MS))
         set_clock("a", DECADE_S)
         await client.create(queue="recurring", schedule=Every(200))
         set_clock("a", 0)
         delayed = await client.create(queue="delayed", schedule=After(200))
-    async with cluster, Client(url) as client:
+    async with cluster, WORKER.client(url) as client:
         await cluster.caught_up()
         status, problem = await get(f"{url}/readyz")
         assert status == 503

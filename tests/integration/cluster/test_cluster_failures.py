@@ -16,18 +16,19 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from support.api_keys import TESTER
+from support.real_clusters import RealCluster
 from support.tasks.worker_programs import free_dev_port
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster, free_ports, write_config
+from timeball.cluster.dev.local_cluster import free_ports, write_config
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
@@ -65,7 +66,7 @@ async def post_until_answered(
 
 
 async def test_killing_all_nodes_under_load_loses_nothing_acknowledged(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     acknowledged: dict[str, str] = {}
     enough = asyncio.Event()
@@ -73,7 +74,7 @@ async def test_killing_all_nodes_under_load_loses_nothing_acknowledged(
 
     async def create_again_and_again(client: int) -> None:
         number = 0
-        async with aiohttp.ClientSession() as session:
+        async with TESTER.session() as session:
             while not stop.is_set():
                 url = cluster.urls[(client + number) % 3]
                 names = [f"{client}-{number}-{place}" for place in range(5)]
@@ -99,7 +100,7 @@ async def test_killing_all_nodes_under_load_loses_nothing_acknowledged(
         await cluster.start_node(name)
     await cluster.wait_ready()
     url = cluster.url(await cluster.leader())
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         for job_id, name in acknowledged.items():
             async with session.get(f"{url}/v1/jobs/{job_id}") as answer:
                 assert answer.status == 200, f"job {job_id} was acknowledged and is lost"
@@ -114,7 +115,7 @@ async def test_killing_all_nodes_under_load_loses_nothing_acknowledged(
     await digests_agree(cluster)
 
 
-async def digests_agree(cluster: LocalCluster) -> None:
+async def digests_agree(cluster: RealCluster) -> None:
     async def agreed() -> bool:
         views = [await cluster.view(name, digest=True) for name in cluster.names]
         if None in views or len({view.applied_index for view in views if view}) != 1:
@@ -131,7 +132,7 @@ async def digests_agree(cluster: LocalCluster) -> None:
     ids=["for a window", "until the job ends"],
 )
 async def test_one_idempotency_key_makes_one_job_while_the_leader_is_killed(
-    cluster: LocalCluster, rule: dict[str, Any]
+    cluster: RealCluster, rule: dict[str, Any]
 ) -> None:
     """200 parallel creates with one key, spread over the nodes. A 503 is retried."""
     leader = await cluster.leader()
@@ -148,7 +149,7 @@ async def test_one_idempotency_key_makes_one_job_while_the_leader_is_killed(
             killed = asyncio.ensure_future(cluster.kill(leader))
         return found
 
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=30)) as session:
+    async with TESTER.session(connections=30) as session:
         answers = await asyncio.gather(*(create(session, place) for place in range(200)))
     assert killed is not None
     await killed
@@ -160,11 +161,11 @@ async def test_one_idempotency_key_makes_one_job_while_the_leader_is_killed(
 
 
 async def test_terminated_leader_transfers_leadership_and_exits_with_code_0(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     leader = await cluster.leader()
     others = [name for name in cluster.names if name != leader]
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         claim = {"queue": "handed", "worker": "w", "wait_ms": 30_000}
         urls = [cluster.url(leader), *(cluster.url(name) for name in others)]
         polling = [
@@ -186,7 +187,7 @@ async def test_terminated_leader_transfers_leadership_and_exits_with_code_0(
 
 
 async def test_node_without_a_majority_is_not_ready_and_rejects_requests(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     leader = await cluster.leader()
     for name in cluster.names:
@@ -199,14 +200,14 @@ async def test_node_without_a_majority_is_not_ready_and_rejects_requests(
     await eventually(refuses)
 
     async def steps_down() -> bool:
-        async with aiohttp.ClientSession() as session:
+        async with TESTER.session() as session:
             status, problem = await post(session, f"{cluster.url(leader)}/v1/jobs", {})
         assert status == 503
         return bool(problem["type"].endswith(":no-leader"))
 
     await eventually(steps_down)
     async with (
-        aiohttp.ClientSession() as session,
+        TESTER.session() as session,
         session.get(f"{cluster.url(leader)}/healthz") as answer,
     ):
         assert answer.status == 200
@@ -224,7 +225,7 @@ async def get(session: aiohttp.ClientSession, url: str) -> tuple[int, int, Any]:
 
 
 async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_leases(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     """It still believes that it leads, but serves only stale reads, marked with their index."""
     leader = await cluster.leader()
@@ -233,7 +234,7 @@ async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_lea
     later = {"queue": "cut", "schedule": {"type": "after", "delay_ms": 300}}
     ready = {"queue": "cut", "worker": "w", "request_id": "ready", "wait_ms": 30_000}
     waits = {"queue": "nothing", "worker": "w", "wait_ms": 30_000}
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         _, created = await post(session, f"{url}/v1/jobs", later)
         job = f"{url}/v1/jobs/{created['job_id']}"
         assert (await get(session, f"{job}?consistency=strong"))[0] == 200
@@ -276,11 +277,11 @@ async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_lea
     await digests_agree(cluster)
 
 
-async def test_restarted_node_catches_up_before_it_is_ready(cluster: LocalCluster) -> None:
+async def test_restarted_node_catches_up_before_it_is_ready(cluster: RealCluster) -> None:
     leader = await cluster.leader()
     behind = next(name for name in cluster.names if name != leader)
     await cluster.kill(behind)
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         for _ in range(20):
             jobs = {"jobs": [{"queue": "late", "payload": "x" * 100}] * 100}
             status, answer = await post(session, f"{cluster.url(leader)}/v1/jobs/batch", jobs)
@@ -305,8 +306,8 @@ async def test_full_and_closed_queues_reject_creates_with_specific_problem_types
     tmp_path: Path,
 ) -> None:
     limits = {"max_pending": 3}
-    one = LocalCluster.in_directory(tmp_path, names=("solo",), queues=["only"], limits=limits)
-    async with one, aiohttp.ClientSession() as session:
+    one = RealCluster.in_directory(tmp_path, names=("solo",), queues=["only"], limits=limits)
+    async with one, TESTER.session() as session:
         url = one.urls[0]
         later = {"type": "after", "delay_ms": 3_600_000}
         jobs = {"jobs": [{"queue": "only", "schedule": later}] * 4}
@@ -387,10 +388,10 @@ async def test_invalid_configuration_exits_with_one_line_and_code_2(tmp_path: Pa
 
 
 async def test_node_with_corrupted_files_names_them_and_exits(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     name = await cluster.leader()
-    async with Client(cluster.url(name)) as client:
+    async with TESTER.client(cluster.url(name)) as client:
         for number in range(10):  # each is answered before the next: ten batches of the journal
             await client.create(payload=number)
     await cluster.stop_node(name)

@@ -10,23 +10,23 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client
+from support.api_keys import READER, WORKER
+from support.real_clusters import RealCluster
 from timeball.client.messages import Delivery, Success
 from timeball.cluster.cli.server import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
 async def test_cluster_recovered_from_a_lagging_disk_reuses_no_id_and_keeps_its_history(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     async def run_a_job() -> Delivery:
-        async with Client(cluster.urls) as client:
+        async with WORKER.client(cluster.urls) as client:
             await client.create()
             claimed = await client.claim(worker="w", wait_ms=30_000, lease_ms=600_000)
             (delivery,) = claimed.executions
@@ -50,7 +50,7 @@ async def test_cluster_recovered_from_a_lagging_disk_reuses_no_id_and_keeps_its_
     first = await run_a_job()
     assert int(first.job_id) > int(last.job_id)
     assert first.token > last.token
-    async with Client(cluster.url(lost[0])) as client, asyncio.timeout(30):
+    async with READER.client(cluster.url(lost[0])) as client, asyncio.timeout(30):
         while (archive := (await client.cluster()).archive).executions < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     assert (archive.executions, archive.complete_since_at) == (2, None)

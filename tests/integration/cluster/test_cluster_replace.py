@@ -14,33 +14,33 @@ import pytest_asyncio
 from click.testing import CliRunner
 from msgspec import json, msgpack
 
-from timeball.client import Client
+from support.api_keys import APP, READER
+from support.real_clusters import RealCluster
 from timeball.client.errors import NotFound
 from timeball.cluster.cli.server import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
 class Load:
     """Creates jobs at any node that answers, and knows which were acknowledged."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: RealCluster) -> None:
         self.acknowledged: list[str] = []
         self._cluster = cluster
         self._task = asyncio.ensure_future(self._run())
 
     async def _run(self) -> None:
         number = 0
-        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
+        async with APP.session(timeout=aiohttp.ClientTimeout(total=5)) as session:
             while True:
                 number += 1
                 url = self._cluster.urls[number % 3]
@@ -71,14 +71,14 @@ class Load:
         """All that was acknowledged is there, on a node that has had the time to apply it."""
         await self._cluster.caught_up([name])
         url = self._cluster.url(name)
-        async with aiohttp.ClientSession() as session:
+        async with APP.session() as session:
             for job in self.acknowledged:
                 async with session.get(f"{url}/v1/jobs/{job}") as answer:
                     assert answer.status == 200, f"job {job} was acknowledged and is lost"
 
 
-async def readiness(cluster: LocalCluster, name: str) -> tuple[int, str]:
-    async with aiohttp.ClientSession() as session:
+async def readiness(cluster: RealCluster, name: str) -> tuple[int, str]:
+    async with APP.session() as session:
         try:
             async with session.get(f"{cluster.url(name)}/readyz") as answer:
                 body = await answer.read()
@@ -87,18 +87,18 @@ async def readiness(cluster: LocalCluster, name: str) -> tuple[int, str]:
             return 0, ""
 
 
-def empty(cluster: LocalCluster, name: str) -> None:
+def empty(cluster: RealCluster, name: str) -> None:
     shutil.rmtree(cluster.settings.data_dir(name))
 
 
 async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     load = Load(cluster)
     await load.more()
     leader = await cluster.leader()
     name, other = (each for each in cluster.names if each != leader)
-    async with Client(cluster.urls) as client:
+    async with READER.client(cluster.urls) as client:
         before = await client.replacement(name)
         assert (before.standing, sorted(before.voters)) == ("voter", sorted([leader, other]))
         with pytest.raises(NotFound, match="no node is named 'z'; the nodes are a, b, c"):
@@ -106,7 +106,8 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
         command = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", "from timeball.client.cli import main; main()"),
             *("cluster", "replace", name),
-            *("--wait-s", "60", "--url", ",".join(cluster.urls)),
+            *("--wait-s", "60"),
+            env=READER.environment(cluster.urls),
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
@@ -133,7 +134,7 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
 
 
 async def test_two_wiped_nodes_of_three_do_not_bootstrap_a_new_cluster_or_lose_data(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     load = Load(cluster)
     await load.more()
@@ -169,7 +170,7 @@ async def test_two_wiped_nodes_of_three_do_not_bootstrap_a_new_cluster_or_lose_d
     await load.check(lost)
 
 
-async def test_cluster_is_recovered_from_the_one_remaining_disk(cluster: LocalCluster) -> None:
+async def test_cluster_is_recovered_from_the_one_remaining_disk(cluster: RealCluster) -> None:
     load = Load(cluster)
     await load.more()
     await load.end()

@@ -7,8 +7,9 @@ from datetime import datetime
 
 from click.testing import CliRunner
 
+from support.api_keys import READER
+from support.real_clusters import RealCluster
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 LIMIT_S = 40
 
@@ -17,8 +18,8 @@ async def status(url, *, exit_code, reason="", options=()):
     """Run `timeball cluster` until it exits with this code and gives this reason."""
     async with asyncio.timeout(LIMIT_S):
         while True:
-            arguments = ["cluster", "--url", url, *options]
-            result = await asyncio.to_thread(CliRunner().invoke, main, arguments)
+            arguments, env = ["cluster", *options], READER.variables(url)
+            result = await asyncio.to_thread(CliRunner().invoke, main, arguments, env=env)
             if result.exit_code == exit_code and reason in result.stderr:
                 return result
             await asyncio.sleep(0.1)
@@ -39,7 +40,7 @@ async def logged(cluster, name, level, start):
 
 async def test_outages_and_recoveries_are_logged_and_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("TIMEBALL_LOG_FORMAT", "json")
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         leader = await cluster.leader()
         observer, other = (name for name in cluster.names if name != leader)
         url = cluster.url(observer)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.forked_nodes import ForkServer
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.real_clusters import RealCluster
 
 PROGRAM = """
 import os, sys, time
@@ -79,7 +79,7 @@ def parent_of(pid):
 
 @pytest.mark.parametrize("is_real", [False, pytest.param(True, marks=pytest.mark.real_commands)])
 async def test_nodes_are_forked_unless_the_test_is_marked(tmp_path, is_real):
-    cluster = LocalCluster.in_directory(tmp_path, names=["a"])
+    cluster = RealCluster.in_directory(tmp_path, names=["a"])
     async with cluster:
         assert (parent_of(cluster.pid("a")) == os.getpid()) == is_real
         assert os.getsid(cluster.pid("a")) == cluster.pid("a")

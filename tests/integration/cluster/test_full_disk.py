@@ -17,9 +17,9 @@ import aiohttp
 import msgspec
 import pytest
 
+from support.api_keys import ADMIN, APP, READER
 from support.deployment.files import ROOT
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.real_clusters import RealCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0
@@ -72,12 +72,12 @@ async def create(session: aiohttp.ClientSession, url: str, payload: Any) -> tupl
 
 
 async def status_of(session: aiohttp.ClientSession, url: str) -> int:
-    async with session.get(url) as answer:
+    async with session.get(url, headers=READER.headers) as answer:
         return answer.status
 
 
 async def metric(session: aiohttp.ClientSession, url: str, name: str) -> float:
-    async with session.get(f"{url}/metrics") as answer:
+    async with session.get(f"{url}/metrics", headers=READER.headers) as answer:
         for line in (await answer.text()).splitlines():
             if line.startswith(f"{name} "):
                 return float(line.split()[1])
@@ -110,8 +110,8 @@ async def test_full_disks_return_507_and_nodes_recover_when_space_is_freed(
     options = {"names": NAMES, "process": {"min_free_mib": MARK // 1024 // 1024}}
     timeout = aiohttp.ClientTimeout(total=10)
     async with (
-        LocalCluster.in_directory(small_disks, **options) as cluster,
-        aiohttp.ClientSession(timeout=timeout) as session,
+        RealCluster.in_directory(small_disks, **options) as cluster,
+        APP.session(timeout=timeout) as session,
     ):
         await cluster.wait_ready()
         pids = {name: cluster.pid(name) for name in NAMES}
@@ -172,8 +172,8 @@ async def test_disk_that_fills_during_a_write_loses_nothing_acknowledged(
     payload = "x" * 20_000
     timeout = aiohttp.ClientTimeout(total=10)
     async with (
-        LocalCluster.in_directory(small_disks, **options) as cluster,
-        aiohttp.ClientSession(timeout=timeout) as session,
+        RealCluster.in_directory(small_disks, **options) as cluster,
+        APP.session(timeout=timeout) as session,
     ):
         await cluster.wait_ready()
         url = cluster.urls[0]
@@ -206,8 +206,8 @@ async def test_archive_frees_space_for_the_journal_when_the_disk_fills(
     subprocess.run(["mount", "-o", f"remount,size={4 * SIZE}", disk], check=True)  # noqa: ASYNC221
     options = {"names": ("a",), "process": {"min_free_mib": 4}}
     async with (
-        LocalCluster.in_directory(small_disks, **options) as cluster,
-        Client(cluster.urls) as client,
+        RealCluster.in_directory(small_disks, **options) as cluster,
+        APP.client(cluster.urls) as client,
         asyncio.timeout(LIMIT_S),
     ):
 
@@ -239,9 +239,9 @@ async def test_runbook_frees_a_disk_that_the_journal_has_filled(small_disks: Pat
     subprocess.run(["mount", "-o", "remount,size=150m", disk], check=True)  # noqa: ASYNC221
     options = {"process": {"min_free_mib": 80}}
     async with (
-        LocalCluster.in_directory(small_disks, names=("a",), **options) as cluster,
-        Client(cluster.urls) as client,
-        aiohttp.ClientSession() as session,
+        RealCluster.in_directory(small_disks, names=("a",), **options) as cluster,
+        APP.client(cluster.urls) as client,
+        APP.session() as session,
         asyncio.timeout(4 * LIMIT_S),
     ):
         url, config = cluster.urls[0], cluster.config_of("a")
@@ -254,7 +254,9 @@ async def test_runbook_frees_a_disk_that_the_journal_has_filled(small_disks: Pat
 
         async def snapshot() -> None:
             program = Path(sys.executable).with_name("timeball")
-            process = await asyncio.create_subprocess_exec(program, *command.split(), "--url", url)
+            process = await asyncio.create_subprocess_exec(
+                program, *command.split(), env=ADMIN.environment(url)
+            )
             assert await process.wait() == 0
             while await metric(session, url, gauge):  # noqa: ASYNC110 — a process
                 await asyncio.sleep(0.05)

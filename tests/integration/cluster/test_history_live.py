@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client, Cron, Failure, NewJob, Success, SyncClient
+from support.api_keys import READER, TESTER, key_for
+from support.real_clusters import RealCluster
+from timeball.client import Cron, Failure, NewJob, Success
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 TIMEBALL = Path(sys.executable).with_name("timeball")
@@ -22,7 +23,7 @@ MESSAGE = '=HYPERLINK("x")\x1b[2J'
 
 async def fill(url):
     """Run 1,200 jobs, of which the first 30 fail."""
-    async with Client(url) as client:
+    async with TESTER.client(url) as client:
         await client.create_many(
             [NewJob(queue="mail", task="send", payload=n) for n in range(1200)]
         )
@@ -38,7 +39,9 @@ async def fill(url):
 
 def use_the_commands(url):
     def run(words, typed=None):
-        result = CliRunner().invoke(main, words.split(), input=typed, env={"TIMEBALL_URLS": url})
+        result = CliRunner().invoke(
+            main, words.split(), input=typed, env=key_for(words).variables(url)
+        )
         assert result.exit_code == 0, result.output
         return result
 
@@ -62,18 +65,20 @@ def use_the_commands(url):
     replayed = run("dead replay --task send --error-type Smtp --since 1h", typed="y\n")
     assert "Replay all 30 dead letters" in replayed.stderr
     assert replayed.stdout.endswith("30 replayed\n")
-    with SyncClient(url) as client:
+    with TESTER.sync_client(url) as client:
         assert len(list(client.search_executions(state="unfinished"))) == 30
         assert client.dead_groups().total == 0
 
 
 def show_sensitive_arguments(url):
     def run(words, typed=None):
-        return CliRunner().invoke(main, words.split(), input=typed, env={"TIMEBALL_URLS": url})
+        return CliRunner().invoke(
+            main, words.split(), input=typed, env=key_for(words).variables(url)
+        )
 
     card = "4242-4242"
     call = {"task": "pay", "args": {"order": 7, "card": card}, "sensitive": ["card"]}
-    with SyncClient(url) as client:
+    with TESTER.sync_client(url) as client:
         job = client.create(queue="pay", payload={**call, "headers": {"tenant": "acme"}})
         client.put_job("nightly", queue="pay", schedule=Cron("0 3 * * *"), payload=call)
     for words in ("job list", "execution list", "execution search --state any", "schedule list"):
@@ -94,8 +99,11 @@ def show_sensitive_arguments(url):
 
 
 def export_to_a_reader_that_leaves(url):
-    command = [TIMEBALL, "execution", "export", "--url", url]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as export:
+    command = [TIMEBALL, "execution", "export"]
+    env = READER.environment(url)
+    with subprocess.Popen(
+        command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as export:
         assert json.loads(export.stdout.readline())["queue"] == "mail"
         export.stdout.close()
         assert (export.stderr.read(), export.wait(60)) == (b"", 0)
@@ -103,7 +111,7 @@ def export_to_a_reader_that_leaves(url):
 
 async def test_history_commands_search_export_count_and_replay_archived_executions(tmp_path):
     limits = {"keep_finished": 10, "keep_dead": 10}
-    async with LocalCluster.in_directory(tmp_path, names=["a"], limits=limits) as cluster:
+    async with RealCluster.in_directory(tmp_path, names=["a"], limits=limits) as cluster:
         await fill(cluster.urls[0])
         await asyncio.to_thread(use_the_commands, cluster.urls[0])
         await asyncio.to_thread(export_to_a_reader_that_leaves, cluster.urls[0])

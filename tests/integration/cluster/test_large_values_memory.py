@@ -7,18 +7,17 @@ host decides how long the run takes, and not how much is in memory at once.
 import asyncio
 import random
 
-import aiohttp
 import pytest
 
+from support.api_keys import ADMIN, TESTER
 from support.archive.durable_runs import Run
+from support.real_clusters import RealCluster
 from timeball.bench.harness.probes import (
     children_of,
     read_family_usage,
     read_peak_mib,
     take_snapshot,
 )
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 VALUE_BYTES = 2**20 - 1_024
 CHECKPOINTS = 15
@@ -61,13 +60,13 @@ async def cancel_due_jobs(client, value):
 
 async def wait_for_archives(cluster, index):
     for url in cluster.urls:
-        async with Client(url, timeout_ms=120_000) as client:
+        async with TESTER.client(url, timeout_ms=120_000) as client:
             await client.statistics(min_index=index)
 
 
 async def check_archived_result(cluster, execution_id, result):
     for url in cluster.urls:
-        async with Client(url, timeout_ms=120_000) as client:
+        async with TESTER.client(url, timeout_ms=120_000) as client:
             assert (await client.execution(execution_id)).result == result
 
 
@@ -80,9 +79,9 @@ async def test_nodes_of_512_mib_stay_within_their_memory_under_large_values(tmp_
         return rng.randbytes(VALUE_BYTES // 2).hex()
 
     async with (
-        LocalCluster.in_directory(tmp_path, process={"memory_mib": 512}) as cluster,
-        Client(cluster.urls, timeout_ms=120_000) as client,
-        aiohttp.ClientSession() as http,
+        RealCluster.in_directory(tmp_path, process={"memory_mib": 512}) as cluster,
+        TESTER.client(cluster.urls, timeout_ms=120_000) as client,
+        ADMIN.session() as http,
     ):
         pids = {name: cluster.pid(name) for name in cluster.names}
         await client.create(queue="waiting")  # the cancelled jobs are queued behind this one

@@ -19,7 +19,8 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import ADMIN, TESTER
+from support.real_clusters import RealCluster
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.memory_log import Entry
@@ -35,9 +36,9 @@ Body = dict[str, Any]
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[RealCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
@@ -168,7 +169,7 @@ async def metric(session: aiohttp.ClientSession, url: str, name: str) -> float:
     return float(found.group(1))
 
 
-async def digests_agree(cluster: LocalCluster) -> None:
+async def digests_agree(cluster: RealCluster) -> None:
     async def agreed() -> bool:
         views = [await cluster.view(name, digest=True) for name in cluster.names]
         if None in views or len({view.applied_index for view in views if view}) != 1:
@@ -179,14 +180,14 @@ async def digests_agree(cluster: LocalCluster) -> None:
     await eventually(agreed)
 
 
-def log_of(cluster: LocalCluster) -> Iterator[str]:
+def log_of(cluster: RealCluster) -> Iterator[str]:
     for name in cluster.names:
         yield cluster.log_path(name).read_text("utf-8")
 
 
-async def test_rolling_restart_under_load_loses_no_job(cluster: LocalCluster) -> None:
+async def test_rolling_restart_under_load_loses_no_job(cluster: RealCluster) -> None:
     """SIGTERM each, the leader too, waiting for /readyz alone: nothing is lost, exit code 0."""
-    async with aiohttp.ClientSession() as session, Load(cluster.urls, session) as load:
+    async with TESTER.session() as session, Load(cluster.urls, session) as load:
         load.start()
         await eventually(lambda: _reached(load, 100))
         for name in cluster.names:
@@ -212,9 +213,9 @@ async def _reached(load: Load, count: int) -> bool:
 
 
 async def test_stopping_all_nodes_during_commits_and_snapshots_loses_no_job(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
-    async with aiohttp.ClientSession() as session, Load(cluster.urls, session) as load:
+    async with TESTER.session() as session, Load(cluster.urls, session) as load:
         load.start(rate=400, creators=8)
         await eventually(lambda: _reached(load, 200))
         body = {"jobs": [{"queue": "kept", "payload": "x" * 1_000}] * 1_000}
@@ -223,7 +224,9 @@ async def test_stopping_all_nodes_during_commits_and_snapshots_loses_no_job(
 
         async def amid_a_snapshot() -> bool:
             for url in cluster.urls:
-                async with session.post(f"{url}/v1/cluster/snapshot") as answer:
+                async with session.post(
+                    f"{url}/v1/cluster/snapshot", headers=ADMIN.headers
+                ) as answer:
                     assert answer.status in (202, 409)
             gauge = "timeball_raft_snapshot_under_way"
             return any(await asyncio.gather(*(metric(session, url, gauge) for url in cluster.urls)))
@@ -251,8 +254,8 @@ async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_comple
 ) -> None:
     """Clients that retry after 2 s offer five times the node's capacity for some seconds."""
     slow = {"commit_spacing_ms": SPACING_MS, "commit_entry_items": ENTRY_ITEMS}
-    one = LocalCluster.in_directory(tmp_path, names=("solo",), process=slow)
-    async with one, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
+    one = RealCluster.in_directory(tmp_path, names=("solo",), process=slow)
+    async with one, TESTER.session(connections=0) as session:
         (url,) = one.urls
         asking = Asking(one.urls, session)
         for _ in range(20):
@@ -309,12 +312,12 @@ LATER = {"type": "after", "delay_ms": 3_600_000}
 
 
 async def test_workers_keep_their_leases_through_a_quorum_outage(
-    cluster: LocalCluster,
+    cluster: RealCluster,
 ) -> None:
     """Leases last 4 s and there is no quorum for 6 s. Every later heartbeat is accepted."""
     leader = await cluster.leader()
     others = [name for name in cluster.names if name != leader]
-    async with aiohttp.ClientSession() as session:
+    async with TESTER.session() as session:
         asking = Asking(cluster.urls, session)
         await asking.until_answered("/v1/jobs/batch", {"jobs": [{"queue": "leased"}] * 200})
         claim = {"queue": "leased", "worker": "w", "max_executions": 200, "lease_ms": 4_000}
@@ -344,7 +347,7 @@ async def test_node_older_than_its_data_exits_with_code_4_and_the_reason(
     tmp_path: Path,
 ) -> None:
     """A newer release has raised the level on this disk; then the old one is started again."""
-    one = LocalCluster.in_directory(tmp_path, names=("solo",))
+    one = RealCluster.in_directory(tmp_path, names=("solo",))
     async with one:
         while (await one.view("solo")).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -358,7 +361,7 @@ async def test_node_older_than_its_data_exits_with_code_4_and_the_reason(
         assert "Traceback" not in output
 
 
-def raise_level_on(one: LocalCluster) -> None:
+def raise_level_on(one: RealCluster) -> None:
     (node,) = one.settings.nodes
     members = {node.name: (node.raft.host, node.raft.port)}
     settings = RaftSettings(cluster=one.settings.name)
@@ -371,7 +374,7 @@ def raise_level_on(one: LocalCluster) -> None:
     storage.close()
 
 
-async def run_to_its_end(one: LocalCluster) -> tuple[int | None, str]:
+async def run_to_its_end(one: RealCluster) -> tuple[int | None, str]:
     (name,) = one.names
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "timeball.cluster.cli.server", "server"),

@@ -9,7 +9,9 @@ import ssl
 
 import aiohttp
 
-from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster
+from support.api_keys import READER
+from support.real_clusters import RealCluster
+from timeball.cluster.dev.local_cluster import LOOPBACK
 
 PAGE = "/v1/jobs?limit=1000"
 
@@ -22,12 +24,12 @@ async def request_without_reading(cluster, context):
     raw.connect((LOOPBACK, cluster.settings.node("a").http.port))
     _, writer = await asyncio.open_connection(sock=raw, ssl=context, server_hostname=LOOPBACK)
     writer.transport.pause_reading()
-    writer.write(f"GET {PAGE} HTTP/1.1\r\n\r\n".encode())
+    writer.write(f"GET {PAGE} HTTP/1.1\r\n{READER.header_line}\r\n".encode())
     return writer
 
 
 async def test_node_with_little_memory_serves_others_beside_slow_readers(tmp_path):
-    local = LocalCluster.in_directory(tmp_path, names=["a"], tls={})
+    local = RealCluster.in_directory(tmp_path, names=["a"])
     local.launcher = ("sh", "-c", f'ulimit -c 0 && ulimit -v {384 * 1024} && exec "$@"', "sh")
     async with local as cluster, cluster.session(timeout_s=120) as http:
         url, context = cluster.url("a"), ssl.create_default_context(cafile=cluster.ca_file)

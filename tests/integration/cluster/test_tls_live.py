@@ -14,6 +14,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from support.real_clusters import RealCluster
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 
@@ -93,7 +94,7 @@ async def session():
 
 @pytest.mark.timeout(300)  # nine restarts
 async def test_a_cluster_moves_from_the_secret_to_tls_one_node_at_a_time(tmp_path, session):
-    async with LocalCluster.in_directory(tmp_path) as cluster:
+    async with RealCluster.in_directory(tmp_path, secure=False) as cluster:
         caller, config = Caller(session, cluster), cluster.config
         plain = config.read_text()
         writing = asyncio.create_task(caller.submit())

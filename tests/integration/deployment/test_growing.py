@@ -100,7 +100,7 @@ async def test_emptied_first_node_with_its_original_file_starts_no_second_cluste
 
 
 async def test_join_marker_is_written_where_possible_and_deleted_for_a_single_node(tmp_path):
-    settings = LocalCluster.in_directory(tmp_path, names=["a", "b", "c"]).settings
+    settings = LocalCluster.in_directory(tmp_path, secure=True).settings
     (tmp_path / "a.join").symlink_to(tmp_path / "missing" / "file")
     marker = JoinMarker(settings, "a")
     marker.update(settings.nodes)

@@ -11,10 +11,12 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from support.api_keys import ADMIN, TESTER
 from support.programs import program
-from timeball.client import After, Client
+from support.real_clusters import RealCluster
+from timeball.client import After
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
+from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.real_commands]
 
@@ -44,14 +46,14 @@ def documented_block() -> str:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def proxy(shared_cluster: LocalCluster, tmp_path_factory) -> AsyncIterator[str]:
+async def proxy(shared_cluster: RealCluster, tmp_path_factory) -> AsyncIterator[str]:
     """The base URL of the API behind nginx."""
     directory, (port,) = tmp_path_factory.mktemp("nginx"), free_ports(1)
     block = documented_block()
-    assert "http://127.0.0.1:7001" in block
-    block = block.replace(
-        "http://127.0.0.1:7001", shared_cluster.url(await shared_cluster.leader())
-    )
+    assert "https://127.0.0.1:7001" in block
+    leader = shared_cluster.url(await shared_cluster.leader())
+    block = block.replace("https://127.0.0.1:7001", leader)
+    block = block.replace("/etc/timeball/ca.pem", str(shared_cluster.ca_file))
     modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = " ".join(f"{name}_temp_path {name};" for name in modules)
     text = CONFIGURATION.format(paths=paths, default_ms=DEFAULT_TIMEOUT_MS, port=port, block=block)
@@ -72,7 +74,7 @@ async def proxy(shared_cluster: LocalCluster, tmp_path_factory) -> AsyncIterator
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def session() -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(headers={"Content-Type": "application/json"}) as session:
+    async with TESTER.session(headers={"Content-Type": "application/json"}) as session:
         yield session
 
 
@@ -96,14 +98,14 @@ async def test_longest_poll_ends_before_nginx_times_out(proxy, session):
 
 async def test_nginx_keeps_an_encoded_name_as_one_path_segment(proxy):
     name = "pool/../a b%2F?é"
-    async with Client(proxy) as client:
+    async with ADMIN.client(proxy) as client:
         assert (await client.quiet_worker(name)).name == name
         await client.resume_worker(name)
 
 
 async def test_nginx_does_not_buffer_the_event_stream(proxy, session):
     async with session.get(f"{proxy}/v1/events?queue=nginx-events") as stream:
-        async with Client(proxy) as client:
+        async with TESTER.client(proxy) as client:
             await client.create(queue="nginx-events", schedule=After(3_600_000))
         async with asyncio.timeout(30):
             await stream.content.readuntil(b"execution.created")

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from timeball.client import Client, Retry
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import DEVELOPER, WORKER
+from support.real_clusters import RealCluster
+from timeball.client import Retry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -33,19 +34,19 @@ async def running(*command, **variables):
 
 
 async def test_the_crontab_runs_on_a_worker_that_allows_commands(shared_cluster, tmp_path):
-    variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+    variables = WORKER.variables(shared_cluster.urls)
     (tmp_path / "data").mkdir()
     crontab = f"HOME={tmp_path}\n" + (EXAMPLES / "crontab/crontab").read_text()
     importing = await asyncio.create_subprocess_exec(
         *(TIMEBALL, "schedule", "import", "-", "--queue", "crontab"),
-        env=os.environ | variables,
+        env=DEVELOPER.environment(shared_cluster.urls),
         stdin=asyncio.subprocess.PIPE,
     )
     await importing.communicate(crontab.encode())
     assert importing.returncode == 0
 
     worker = running(TIMEBALL, "worker", "--queue", "crontab", "--allow-commands", **variables)
-    async with Client(shared_cluster.urls) as client, worker:
+    async with DEVELOPER.client(shared_cluster.urls) as client, worker:
         views = [view async for view in client.schedules(queue="crontab", consistency="strong")]
         assert len(views) == 3
         for view in reversed(views):  # by name: the backup comes before the clean-up
@@ -59,11 +60,15 @@ async def test_the_crontab_runs_on_a_worker_that_allows_commands(shared_cluster,
 
 
 async def test_nodejs_worker_keeps_its_lease_when_the_leader_dies(tmp_path):
-    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with (
+        RealCluster.in_directory(tmp_path) as cluster,
+        DEVELOPER.client(cluster.urls) as client,
+    ):
         leader = await cluster.leader()
         urls = sorted(cluster.urls, key=lambda url: url != cluster.url(leader))
         script = EXAMPLES / "node_worker/worker.mjs"
-        async with running("node", script, "js", TIMEBALL_URLS=",".join(urls), LEASE_MS="3000"):
+        variables = WORKER.variables(urls) | {"NODE_EXTRA_CA_CERTS": str(cluster.ca_file)}
+        async with running("node", script, "js", LEASE_MS="3000", **variables):
             slow = await client.create(queue="js", payload={"name": "Ada", "work_ms": 5_500})
             bad = await client.create(queue="js", priority=0, retry=Retry(max_attempts=1))
             async with asyncio.timeout(WAIT_MS / 1_000):

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from timeball.client import Client, Worker
+from support.api_keys import APP, DEVELOPER, real_worker
+from support.real_clusters import RealCluster
 from timeball.client.cli import main
 from timeball.cluster.api.openapi import build
 from timeball.cluster.config import DEVELOPMENT_STORE
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE, TOOLS = ROOT / "examples/node_client", ROOT / "node_modules/.bin"
@@ -45,11 +45,11 @@ async def test_node_and_the_command_line_call_python_tasks(tmp_path, monkeypatch
     (tmp_path / DEVELOPMENT_STORE).mkdir()
     app = runpy.run_path(EXAMPLE / "tasks.py")["app"]
     async with (
-        LocalCluster.in_directory(tmp_path, names=("a",)) as cluster,
-        Client(cluster.urls) as client,
+        RealCluster.in_directory(tmp_path, names=("a",)) as cluster,
+        DEVELOPER.client(cluster.urls) as client,
     ):
-        variables = {"TIMEBALL_URLS": cluster.urls[0]}
-        async with Worker(client, tasks=app), asyncio.timeout(120):
+        variables = APP.variables(cluster.urls) | {"NODE_EXTRA_CA_CERTS": str(cluster.ca_file)}
+        async with real_worker(client, tasks=app), asyncio.timeout(120):
             while len([task async for task in client.tasks()]) < 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             assert await output_of("node", EXAMPLE / "client.mjs", **variables) == EXPECTED

@@ -12,8 +12,9 @@ import pytest
 from aiohttp import web
 from click.testing import CliRunner
 
+from support.api_keys import ADMIN, DEVELOPER, real_worker
+from support.real_clusters import RealCluster
 from timeball.client import (
-    Client,
     NonRetryable,
     Notification,
     NotificationCondition,
@@ -28,7 +29,6 @@ from timeball.client.notifications import delivery_tasks, formats
 from timeball.client.notifications.mail import MailNotSent, MailRefused
 from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
@@ -262,7 +262,7 @@ def test_invalid_delivery_settings_are_refused_without_quoting_them():
 
 @pytest.fixture
 async def node(tmp_path):
-    async with LocalCluster.in_directory(tmp_path, names=["a"]) as cluster:
+    async with RealCluster.in_directory(tmp_path, names=["a"]) as cluster:
         yield cluster
 
 
@@ -270,13 +270,13 @@ async def test_failed_command_of_a_crontab_is_mailed_with_its_output(node, smtp,
     crontab = tmp_path / "mailed.cron"
     crontab.write_text("MAILTO=ops@example.com\n@yearly expr 6 \\* 7; exit 3\n")
     words = ["schedule", "import", str(crontab), "--queue", "mailed", "--mail-via", "mailed-out"]
-    env = {"TIMEBALL_URLS": ",".join(node.urls), "TZ": "UTC"}
+    env = ADMIN.variables(node.urls) | {"TZ": "UTC"}  # MAILTO becomes a rule
     assert (await asyncio.to_thread(CliRunner().invoke, main, words, env=env)).exit_code == 0
     commands = JobCommandRunner()
     tasks = [commands.task("mailed"), *delivery_tasks("mailed-out", smtp.environ("tls"))]
     async with (
-        Client(node.urls) as client,
-        Worker(client, tasks=tasks, tags=commands.tags),
+        DEVELOPER.client(node.urls) as client,
+        real_worker(client, tasks=tasks, tags=commands.tags),
     ):
         (view,) = [one async for one in client.schedules(queue="mailed", consistency="strong")]
         await client.trigger_job(view.job_id)

@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client, Failure, NewJob, Retry
+from support.api_keys import TESTER, WORKER, key_for
+from support.real_clusters import RealCluster
+from timeball.client import Failure, NewJob, Retry
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -56,10 +57,10 @@ def bodies(smtp):
 
 
 async def test_flood_across_a_failover_gives_few_messages_that_add_up(tmp_path, smtp, webhook):
-    async with LocalCluster.in_directory(tmp_path) as cluster:
-        env = {"TIMEBALL_URLS": ",".join(cluster.urls)}
+    async with RealCluster.in_directory(tmp_path) as cluster:
 
         async def notify(words, code=0):
+            env = key_for(f"notify {words}").variables(cluster.urls)
             result = await asyncio.to_thread(
                 CliRunner().invoke, main, ["notify", *words.split()], env=env
             )
@@ -73,11 +74,13 @@ async def test_flood_across_a_failover_gives_few_messages_that_add_up(tmp_path, 
         assert "start a worker" in await notify("test mail --wait 1ms", code=1)
         worker = await asyncio.create_subprocess_exec(
             *(Path(sys.executable).with_name("timeball"), "notify", "worker"),
-            env=os.environ | env | smtp.environ("starttls") | {"TIMEBALL_SLACK_URL": webhook.url},
+            env=WORKER.environment(cluster.urls)
+            | smtp.environ("starttls")
+            | {"TIMEBALL_SLACK_URL": webhook.url},
         )
         try:
             assert "delivered" in await notify("test chat --wait 2m")
-            async with Client(cluster.urls, timeout_ms=60_000) as client:
+            async with TESTER.client(cluster.urls, timeout_ms=60_000) as client:
                 took_s = await flood(cluster, client, webhook)
             while min(sum(counts(bodies(smtp))), sum(counts(webhook.texts))) < FAILURES:
                 assert worker.returncode is None

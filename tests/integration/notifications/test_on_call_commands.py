@@ -5,21 +5,21 @@ import asyncio
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client
+from support.api_keys import DEVELOPER, key_for
+from support.real_clusters import RealCluster
 from timeball.client.cli import main
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
 
 async def test_commands_point_out_a_short_task_name_and_take_an_execution_id(tmp_path):
     async with (
-        LocalCluster.in_directory(tmp_path, names=["a"]) as node,
-        Client(node.urls) as client,
+        RealCluster.in_directory(tmp_path, names=["a"]) as node,
+        DEVELOPER.client(node.urls) as client,
     ):
 
         async def run(line):
-            env = {"TIMEBALL_URLS": ",".join(node.urls)}
+            env = key_for(line).variables(node.urls)
             result = await asyncio.to_thread(CliRunner().invoke, main, line.split(), env=env)
             assert result.exit_code == 0, result.output
             return result

@@ -18,7 +18,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from timeball.client import SyncClient, use_client
+from support.api_keys import APP, WORKER
+from timeball.client import use_client
 
 PROJECT = Path(__file__).with_name("project")
 ROUNDS = int(os.environ.get("ROUNDS", "4"))
@@ -37,14 +38,15 @@ def postgres_options():
 def shop(shared_cluster, database, monkeypatch):
     """The application, while its worker runs."""
     monkeypatch.setenv("DATABASE", database)
-    monkeypatch.setenv("TIMEBALL_URLS", ",".join(shared_cluster.urls))
+    APP.export(monkeypatch, shared_cluster.urls)
     monkeypatch.setenv("PYTHONPATH", str(PROJECT))
     monkeypatch.syspath_prepend(PROJECT)
     monkeypatch.delitem(sys.modules, "outbox_shop", raising=False)
     shop = import_module("outbox_shop")
     (outbox := shop.app.outboxes[0]).create_tables()
     command = [sys.executable, "-m", "timeball.client.cli", "worker", "outbox_shop"]
-    with subprocess.Popen([*command, "--log-level=warning"], cwd=PROJECT) as worker:
+    env = WORKER.environment(shared_cluster.urls)
+    with subprocess.Popen([*command, "--log-level=warning"], cwd=PROJECT, env=env) as worker:
         try:
             while not outbox.status().relay:
                 time.sleep(0.05)
@@ -71,7 +73,7 @@ def test_commit_to_start_takes_at_most_twice_a_direct_enqueue(shop, shared_clust
 
     with (
         psycopg.connect(database) as connection,
-        SyncClient(shared_cluster.urls) as client,
+        APP.sync_client(shared_cluster.urls) as client,
         use_client(client),
     ):
         run(relayed, 0.5), run(direct, 0.5)  # to warm up

@@ -11,7 +11,8 @@ from psycopg.rows import dict_row
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from timeball.client import App, Client, NotCommitted, Outbox, Worker, Workflow, use_client
+from support.api_keys import APP, READER, real_worker
+from timeball.client import App, NotCommitted, Outbox, Workflow, use_client
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -107,7 +108,7 @@ async def test_jobs_exist_only_for_what_the_transaction_commits(
     queue = f"outbox-{uuid.uuid4().hex}"
     async with (
         LIBRARIES[library](database, tmp_path / "db") as (source, connection, execute),
-        Client(shared_cluster.urls) as client,
+        APP.client(shared_cluster.urls) as client,
     ):
         outbox = Outbox(source)
         outbox.create_tables()
@@ -136,13 +137,15 @@ async def test_jobs_exist_only_for_what_the_transaction_commits(
                 await many[0].result()
             await done(connection.commit())
             assert outbox.status().pending == 4
-            async with Worker(client, tasks=[double]):
+            async with real_worker(client, tasks=[double]):
                 assert [await job.result() for job in many] == [8, 10]
                 assert await double.aget_result(kept.execution_id) == 4
                 assert await run.result() == 24
                 with pytest.raises(NotCommitted, match="rolled back"):
                     await double.aget_result(lost.execution_id)
-        numbers = [job.payload["args"].get("number") async for job in client.jobs(queue=queue)]
+        async with READER.client(shared_cluster.urls) as reader:
+            jobs = reader.jobs(queue=queue, consistency="strong")
+            numbers = [job.payload["args"].get("number") async for job in jobs]
         assert sorted(filter(None, numbers)) == [2, 4, 5, 6]
 
 
@@ -155,7 +158,7 @@ async def test_relay_reconnects_after_losing_its_connection(database, shared_clu
         return text
 
     with psycopg.connect(database, autocommit=True) as connection:
-        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[echo]):
+        async with APP.client(shared_cluster.urls) as client, real_worker(client, tasks=[echo]):
             for text in ("first", "second", "after the outage", "last"):
                 job = await echo.using(connection).aenqueue(text)
                 assert await job.result(wait_ms=30_000) == text

@@ -13,16 +13,17 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from support.api_keys import APP, READER, WORKER
+from support.real_clusters import RealCluster
 from support.restarted_programs import Programs
-from timeball.client import Client, Outbox
-from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.client import Outbox
 
 TRANSACTIONS = int(os.environ.get("OUTBOX_TRANSACTIONS", "300"))
 WINDOW_MS = 1_000
 LIMITS = {"idempotency_window_ms": WINDOW_MS, "request_memory_ms": WINDOW_MS}
 PROJECT = Path(__file__).with_name("project")
 SUBMITTER = (PROJECT / "outbox_shop.py", str(TRANSACTIONS), "0.02")
-WORKER = ("-m", "timeball.client.cli", "worker", "outbox_shop", "--lease=2s", "--log-level=error")
+WORK = ("-m", "timeball.client.cli", "worker", "outbox_shop", "--lease=2s", "--log-level=error")
 
 
 def last_number(database):
@@ -38,11 +39,14 @@ async def test_each_committed_transaction_has_one_job_whatever_is_killed(route, 
     with psycopg.connect(database) as connection:
         connection.execute("CREATE TABLE orders (number int); CREATE SEQUENCE numbers")
     faults = Counter()
-    async with LocalCluster.in_directory(tmp_path / "cluster", limits=LIMITS) as cluster:
+    async with RealCluster.in_directory(tmp_path / "cluster", limits=LIMITS) as cluster:
         variables = {"DATABASE": database, "PYTHONPATH": str(PROJECT), "FAULT_RATE": "0.01"}
-        variables["TIMEBALL_URLS"] = ",".join(cluster.urls)
-        submitters = Programs(2, SUBMITTER, variables, tmp_path / "submitters.log")
-        workers = Programs(2, WORKER, variables, tmp_path / "workers.log")
+        submitters = Programs(
+            2, SUBMITTER, variables | APP.variables(cluster.urls), tmp_path / "submitters.log"
+        )
+        workers = Programs(
+            2, WORK, variables | WORKER.variables(cluster.urls), tmp_path / "workers.log"
+        )
 
         async def kill_submitter():
             random.choice(submitters.processes).kill()
@@ -86,7 +90,7 @@ async def test_each_committed_transaction_has_one_job_whatever_is_killed(route, 
         finally:
             submitters.kill()
             workers.kill()
-        async with Client(cluster.urls) as client:
+        async with READER.client(cluster.urls) as client:
             found = client.jobs(page_size=1_000, consistency="strong")
             jobs = Counter([job.payload["args"]["order"] async for job in found])
     with psycopg.connect(database) as connection:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from support.api_keys import DEVELOPER, WORKER
 from support.building import python_with_django_6
 
 PROJECT = Path(__file__).with_name("project")
@@ -23,7 +24,8 @@ def test_django_project_enqueues_through_its_outboxes(version, shared_cluster, d
         "DJANGO_SETTINGS_MODULE": "outbox_settings",
         "DATABASE": database,
         "QUEUE": f"django-outbox-{version}",
-        "TIMEBALL_URLS": ",".join(shared_cluster.urls),
+        "WORKER_KEY": WORKER.secret,
+        **DEVELOPER.variables(shared_cluster.urls),
     }
     done = subprocess.run(
         [python, PROJECT / "outbox_checks.py"],

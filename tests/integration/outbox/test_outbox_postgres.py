@@ -16,14 +16,13 @@ import sqlalchemy
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from support.api_keys import APP, READER, real_worker
 from timeball.client import (
     App,
     Client,
     Idempotency,
     NotFound,
     Outbox,
-    SyncClient,
-    Worker,
     current_sync_client,
     use_client,
 )
@@ -61,7 +60,7 @@ def own_row_threads():
 @pytest.fixture
 def client(shared_cluster, monkeypatch):
     monkeypatch.setattr(own_rows, "_threads", PerProcess(dict))  # their number is limited
-    with SyncClient(shared_cluster.urls) as client, use_client(client):
+    with APP.sync_client(shared_cluster.urls) as client, use_client(client):
         yield client.stepped
 
 
@@ -84,7 +83,7 @@ def test_process_sends_its_own_row_once_it_has_committed(database, client):
         connection.rollback()
         job = echo.using(connection).enqueue("committed")
     created = outbox.created(job.job_id, wait_ms=30_000)
-    with SyncClient(client.connection_settings) as reader:
+    with READER.sync_client(client.connection_settings.urls) as reader:
         found = reader.jobs(queue=echo.queue, consistency="strong")
         assert [each.job_id for each in found] == [created.job_id]
 
@@ -100,7 +99,7 @@ def test_a_large_argument_is_stored_only_once_its_row_has_committed(
         connection.rollback()
         job = echo.using(connection).enqueue("c" * 5_000_000)
     created = outbox.created(job.job_id, wait_ms=30_000)
-    with SyncClient(client.connection_settings) as reader:
+    with READER.sync_client(client.connection_settings.urls) as reader:
         payload = reader.job(created.job_id, consistency="strong").payload
         assert reader.load(payload["args"]["text"]) == "c" * 5_000_000
     assert len(list(tmp_path.iterdir())) == 1
@@ -161,7 +160,7 @@ def test_process_under_gevent_sends_its_own_rows(database, client):
     """
     with psycopg.connect(database) as connection:  # however long the program takes to start
         connection.execute("UPDATE timeball_outbox_relay SET seen_ms = seen_ms + 60000")
-    variables = {"DATABASE": database, "TIMEBALL_URLS": ",".join(client.connection_settings.urls)}
+    variables = {"DATABASE": database, **APP.variables(client.connection_settings.urls)}
     variables["PYTHONPATH"] = str(PROJECT)
     command = [sys.executable, "-c", program]
     assert subprocess.check_output(command, cwd=PROJECT, env=os.environ | variables) == b"created\n"
@@ -185,7 +184,7 @@ async def test_nothing_is_left_on_the_connections_of_pgbouncer(library, pgbounce
     )
     echo, _ = echo_task(pgbouncer if library == "psycopg" else engine)
     with psycopg.connect(pgbouncer, autocommit=True, prepare_threshold=None) as connection:
-        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[echo]):
+        async with APP.client(shared_cluster.urls) as client, real_worker(client, tasks=[echo]):
             for text in "abcdefg":
                 job = await echo.using(connection).aenqueue(text)
                 assert await job.result(wait_ms=30_000) == text
@@ -308,7 +307,7 @@ async def test_asyncpg_works_through_pgbouncer_beside_other_traffic(
     caplog.set_level("INFO", "timeball.outbox")
     with other_traffic(pgbouncer):
         echo, outbox = echo_task(engine)
-        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[echo]):
+        async with APP.client(shared_cluster.urls) as client, real_worker(client, tasks=[echo]):
             for text in "abcdefghij":
                 async with AsyncSession(engine) as session, session.begin():
                     job = await echo.using(session).aenqueue(text)

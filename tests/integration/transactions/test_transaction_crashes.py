@@ -15,13 +15,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from support.api_keys import APP, WORKER
+from support.real_clusters import RealCluster
 from support.restarted_programs import Programs
-from timeball.client import Client, Retry, task
+from timeball.client import Retry, task
 from timeball.client.fencing import postgres as fencing
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 TRANSFERS = int(os.environ.get("TRANSFERS", "20"))
-WORKER = ("-m", "timeball.client.cli", "worker", "transfer_bank", "--lease=2s", "--log-level=error")
+WORK = ("-m", "timeball.client.cli", "worker", "transfer_bank", "--lease=2s", "--log-level=error")
 FROZEN_S = 3
 FAULTS = [(x, name) for x in ("after", "inside", "before") for name in ("SIGKILL", "SIGSTOP")]
 SCHEMA = """
@@ -62,15 +63,15 @@ async def test_transactions_apply_each_transfer_once_and_checkpoints_do_not(data
         fencing.create_tables(connection)
         connection.execute(SCHEMA)
     async with (
-        LocalCluster.in_directory(tmp_path / "cluster") as cluster,
-        Client(cluster.urls) as client,
+        RealCluster.in_directory(tmp_path / "cluster") as cluster,
+        APP.client(cluster.urls) as client,
     ):
         methods = zip(numbers, cycle(["transaction", "checkpoint"]))
         jobs = await asyncio.gather(*(transfer.submit(client, *each) for each in methods))
         variables = {"DATABASE": database, "FAULTS": str(faults)}
         variables["PYTHONPATH"] = str(Path(__file__).with_name("project"))
-        variables["TIMEBALL_URLS"] = ",".join(cluster.urls)
-        workers = Programs(2, WORKER, variables, tmp_path / "workers.log")
+        variables |= WORKER.variables(cluster.urls)
+        workers = Programs(2, WORK, variables, tmp_path / "workers.log")
         try:
             async with asyncio.TaskGroup() as group:
                 supervisor = group.create_task(supervise(workers))

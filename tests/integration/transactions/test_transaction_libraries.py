@@ -18,8 +18,9 @@ from sqlalchemy import URL, create_engine, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
+from support.api_keys import APP, real_worker
 from support.tasks.transactions import lose_checkpoint
-from timeball.client import BlockTimeout, Client, Retry, Worker, current_execution, task
+from timeball.client import BlockTimeout, Retry, current_execution, task
 from timeball.client.fencing import postgres as fencing
 from timeball.client.fencing import sqlite
 from timeball.client.testing import ImmediateCluster
@@ -96,7 +97,7 @@ def amounts(connection):
 async def running(cluster, function):
     options = task(queue=uuid.uuid4().hex, retry=RETRY, cleanup_timeout=timedelta(minutes=1))
     main = options(function)
-    async with Client(cluster.urls) as client, Worker(client, tasks=[main]):
+    async with APP.client(cluster.urls) as client, real_worker(client, tasks=[main]):
         yield await main.submit(client)
 
 

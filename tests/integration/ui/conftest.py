@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest_asyncio
 from playwright.async_api import expect
 
+from support.api_keys import ADMIN
+from support.real_clusters import RealCluster
 from timeball.bench.ui.browser import chromium, until_loaded
-from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 AXE = Path(__file__).parents[3] / "node_modules" / "axe-core" / "axe.min.js"
 TIMEOUT_MS = 30_000
@@ -83,13 +83,13 @@ async def browser():
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory):
-    async with LocalCluster.in_directory(tmp_path_factory.mktemp("ui"), secure=True) as cluster:
+    async with RealCluster.in_directory(tmp_path_factory.mktemp("ui")) as cluster:
         yield cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def client(cluster):
-    async with Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as client:
+    async with ADMIN.client(cluster.urls) as client:
         yield client
 
 

@@ -3,15 +3,16 @@
 import pytest
 from playwright.async_api import expect
 
+from support.real_clusters import RealCluster
 from timeball.client import Client
-from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
+from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.server.exit_codes import EXIT_REMOVED
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 async def test_admin_can_undo_an_addition_move_the_leader_and_remove_a_node(open_tab, tmp_path):
-    cluster = LocalCluster.in_directory(tmp_path, names=("a",), secure=True)
+    cluster = RealCluster.in_directory(tmp_path, names=("a",))
     options = {"api_key": cluster.api_key, "ca_file": cluster.ca_file}
     async with cluster:
         await cluster.add_node("b")

@@ -10,18 +10,8 @@ import pytest_asyncio
 from click.testing import CliRunner
 from playwright.async_api import expect
 
-from timeball.client import (
-    App,
-    Client,
-    Cron,
-    Failure,
-    Limit,
-    NewStep,
-    Retry,
-    Worker,
-    current_execution,
-    task,
-)
+from support.api_keys import DEVELOPER, TESTER, key_for, real_worker
+from timeball.client import App, Cron, Failure, Limit, NewStep, Retry, current_execution, task
 from timeball.client.cli import main
 from timeball.client.messages import TaskDeclarations
 from timeball.client.tasks.declarations import task_declarations
@@ -35,13 +25,13 @@ CARRIER = Limit("ui-carrier").per("speed")
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def client(shared_cluster):
-    async with Client(shared_cluster.urls) as client:
+    async with TESTER.client(shared_cluster.urls) as client:
         yield client
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def tab(open_tab, shared_cluster):
-    return await open_tab(shared_cluster.urls[0])
+    return await open_tab(shared_cluster.urls[0], DEVELOPER.secret)
 
 
 async def jobs_in(client, queue):
@@ -51,7 +41,7 @@ async def jobs_in(client, queue):
 
 
 async def command(cluster, *words):
-    variables = {"TIMEBALL_URLS": ",".join(cluster.urls)}
+    variables = key_for(words).variables(cluster.urls)
     result = await asyncio.to_thread(CliRunner().invoke, main, words, env=variables)
     assert result.exit_code == 0, result.output
     return result.output
@@ -91,7 +81,7 @@ async def test_user_can_run_a_task_once_with_its_own_options(tab, client, shared
     new, _ = await jobs_in(client, "ui-refunds")
     assert (new.payload["args"], new.retry, new.timeout_ms) == ({"order": BIG}, ONCE, 600_000)
 
-    async with Worker(client, tasks=[refund], name="ui-refunder"):
+    async with real_worker(client, tasks=[refund], name="ui-refunder"):
         try:
             bar = tab.page.get_by_role("progressbar")
             await expect(bar).to_have_attribute("aria-valuetext", "3 of 10")

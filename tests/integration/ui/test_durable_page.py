@@ -7,6 +7,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
+from support.real_clusters import RealCluster
 from timeball.client import Cron, Failure, Workflow, task
 from timeball.client.messages import (
     CheckpointWrite,
@@ -17,7 +18,6 @@ from timeball.client.messages import (
     Suspension,
     time_limit_key,
 )
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -27,8 +27,8 @@ MARKUP = "<img src=x onerror=alert(1)>"
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory):
     """One node, so that no read lags behind a write."""
-    options = {"names": ("a",), "secure": True, "process": {"memory_mib": 512}}
-    async with LocalCluster.in_directory(tmp_path_factory.mktemp("durable"), **options) as cluster:
+    options = {"names": ("a",), "process": {"memory_mib": 512}}
+    async with RealCluster.in_directory(tmp_path_factory.mktemp("durable"), **options) as cluster:
         yield cluster
 
 
@@ -51,7 +51,7 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     await client.suspend([Suspension(*hold, ["approval"])])
     await client.send_message(run, "early", MARKUP)
 
-    reader = await client.create_api_key("reader", ["read"])
+    reader = await client.create_api_key("watcher", ["read"])
     tab = await open_tab(cluster.urls[0], reader.key)
     await tab.go("executions?state=suspended")
     listed = tab.page.get_by_role("row").filter(has_text=run)

@@ -4,8 +4,8 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
+from support.real_clusters import RealCluster
 from timeball.client import LimitUse
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -16,7 +16,7 @@ KEY = "<img src=x onerror=alert(1)>"
 async def cluster(tmp_path_factory):
     """One node, so that no read lags behind a write."""
     directory = tmp_path_factory.mktemp("limits")
-    async with LocalCluster.in_directory(directory, names=("a",), secure=True) as cluster:
+    async with RealCluster.in_directory(directory, names=("a",)) as cluster:
         yield cluster
 
 

@@ -10,7 +10,8 @@ import pytest_asyncio
 from msgspec.structs import replace
 from playwright.async_api import expect
 
-from timeball.client import After, Cron, NewJob, Retry, Worker, task
+from support.api_keys import real_worker
+from timeball.client import After, Cron, NewJob, Retry, task
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -39,7 +40,7 @@ async def search(tab, text):
 
 
 async def run_all(cluster, client, function, jobs):
-    async with Worker(client, tasks=[function]):
+    async with real_worker(client, tasks=[function]):
         for one in jobs:
             await client.wait(one.execution_id)
     await cluster.caught_up()
@@ -288,7 +289,7 @@ async def test_a_workers_running_jobs_show_their_arguments_and_ids(admin, client
         await release.wait()
 
     jobs = {video: await encode.submit(client, video) for video in (7, 8)}
-    async with Worker(client, tasks=[encode]):
+    async with real_worker(client, tasks=[encode]):
         await admin.go("workers")
         for video, one in jobs.items():
             shown = admin.page.locator(".held").filter(has_text=one.execution_id)
@@ -316,7 +317,7 @@ async def test_a_version_is_drained_and_its_stuck_runs_are_moved(admin, client):
 
 async def test_a_key_without_the_admin_role_has_no_bulk_actions(open_tab, cluster, client):
     await client.create_many([job("team", "build")])
-    key = await client.create_api_key("developer", ["read", "submit"])
+    key = await client.create_api_key("ann", ["read", "submit"])
     await cluster.caught_up()
     tab = await open_tab(cluster.urls[0], key.key)
     for route in ("executions?queue=team", "queues/team"):
@@ -373,7 +374,7 @@ async def test_user_can_create_test_edit_and_delete_a_notification_rule(admin, c
     await admin.click("Edit rule on-call")
     assert await saved() == edited
 
-    async with Worker(client, tasks=[page_someone]):
+    async with real_worker(client, tasks=[page_someone]):
         await admin.click("Test rule on-call")
         assert await received.get() == ("test", 2**60 + 1)
         await admin.shows("Test delivered")

@@ -1,6 +1,7 @@
 """People sign in through a real oauth2-proxy, in front of a follower, in Chromium."""
 
 import asyncio
+import os
 import re
 import shlex
 from contextlib import asynccontextmanager
@@ -14,10 +15,13 @@ import pytest_asyncio
 from aiohttp import web
 from playwright.async_api import expect
 
+from support.api_keys import APP, real_worker
+from support.certificates import trusting_context
 from support.programs import program
+from support.real_clusters import RealCluster
 from support.sign_on import OVERAGE, Provider
-from timeball.client import Client, Retry, Worker, task
-from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
+from timeball.client import Retry, task
+from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -29,7 +33,9 @@ async def until_ok(url, **headers):
     async with aiohttp.ClientSession(headers=headers) as session, asyncio.timeout(60):
         while True:
             try:
-                async with session.get(url, allow_redirects=False) as response:
+                async with session.get(
+                    url, allow_redirects=False, ssl=trusting_context()
+                ) as response:
                     if response.status == HTTPStatus.OK:
                         return
             except aiohttp.ClientConnectionError:
@@ -51,18 +57,19 @@ async def provider():
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory, provider):
     """Has a dead letter in each of the queues `billing` and `mail`."""
-    config = LocalCluster.in_directory(tmp_path_factory.mktemp("sso"), auth=True).config
+    one = RealCluster.in_directory(tmp_path_factory.mktemp("sso"))
+    config = one.config
     provider.publish(config.with_name("keys.json"))
     table = provider.table("keys.json", "sign_out_url = '/oauth2/sign_out'")
     config.write_text(config.read_text() + table)
-    async with LocalCluster(config) as one, Client(one.urls, api_key=one.api_key) as client:
+    async with one, APP.client(one.urls) as client:
         for queue in ("billing", "mail"):
 
             @task(name=f"{queue}.fail", queue=queue)
             async def fail():
                 raise ValueError
 
-            async with Worker(client, tasks=[fail]):
+            async with real_worker(client, tasks=[fail]):
                 job = await client.create(
                     queue=queue,
                     payload={"task": f"{queue}.fail", "args": {}},
@@ -97,6 +104,7 @@ async def running_proxy(cluster, provider, refresh):
         *flags_of_the_guide(replaced),
         *("--client-secret=secret", f"--cookie-secret={'c' * 32}", "--cookie-secure=false"),
         *("--skip-provider-button", "--request-logging=false", f"--http-address={base}"),
+        env=os.environ | {"SSL_CERT_FILE": str(cluster.ca_file)},
     )
     try:
         await until_ok(f"{base}/ping")

@@ -12,7 +12,9 @@ from aiohttp import web
 from playwright.async_api import expect
 from yarl import URL
 
-from timeball.client import Client, Cron, NewJob, Retry, Worker, Workflow, current_execution, task
+from support.api_keys import real_worker
+from support.real_clusters import RealCluster
+from timeball.client import Client, Cron, NewJob, Retry, Workflow, current_execution, task
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -36,7 +38,7 @@ async def eventually(read, expected):
 async def run(client, function, *arguments):
     """Run one job of a task for each argument, and return the ids of their executions."""
     jobs = [await function.submit(client, each) for each in arguments]
-    async with Worker(client, tasks=[function]):
+    async with real_worker(client, tasks=[function]):
         for job in jobs:
             assert (await client.wait(job.execution_id)).finished_at
     return [job.execution_id for job in jobs]
@@ -99,7 +101,7 @@ async def test_replaying_dead_steps_offers_to_retry_their_workflows(admin, clien
 
     await run(client, pack, 0)
     workflows = [await Workflow(pack.step(1), pack.step(2)).submit(client) for _ in range(2)]
-    async with Worker(client, tasks=[pack]):
+    async with real_worker(client, tasks=[pack]):
         for workflow in workflows:
             assert (await client.wait_for_workflow(workflow.workflow_id)).state == "failed"
     await admin.go("dead?queue=shipping")
@@ -122,7 +124,7 @@ async def test_a_steps_payload_explains_its_inputs(admin, client):
         return 2 * number
 
     workflow = await Workflow(double.step(double.step(1).output)).submit(client)
-    async with Worker(client, tasks=[double]):
+    async with real_worker(client, tasks=[double]):
         await workflow.result()
     steps = (await client.workflow(workflow.workflow_id, consistency="strong")).steps
     (child,) = (step for step in steps.values() if step.after)
@@ -157,7 +159,7 @@ async def test_schedule_page_opens_by_name_and_shows_why_a_run_failed(admin, cli
     job = await client.put_job("audit.yearly", queue="audit", schedule=YEARLY, retry=ONCE)
     await call(cluster, "POST", f"/v1/jobs/{job.job_id}/trigger", {})
     await cluster.caught_up()
-    async with Worker(client, "audit", fail):
+    async with real_worker(client, "audit", fail):
         await admin.go("schedules/audit.yearly")
         await admin.shows("Its last attempt failed.")
         await admin.go("schedules?health=unhealthy")
@@ -254,7 +256,7 @@ async def marked_up(cluster, client):
             raise type(markup("type"), (Exception,), {})(markup("message"))
         return markup("result")
 
-    worker = Worker(client, tasks=[handle], name=markup("worker"))
+    worker = real_worker(client, tasks=[handle], name=markup("worker"))
     async with worker:
         keyed = handle.with_options(idempotency_key=markup("idempotency"))
         good = await keyed.submit(client, {markup("name"): markup("payload")})
@@ -344,13 +346,15 @@ async def test_hidden_browser_tab_sends_no_requests(admin):
         await page.evaluate(hide, False)
 
 
-async def test_web_ui_works_behind_a_proxy_with_a_path_prefix(open_tab, shared_cluster):
-    """Like nginx by default, the proxy replaces the Host header and passes redirects on."""
+async def test_web_ui_works_behind_a_proxy_with_a_path_prefix(open_tab, tmp_path):
+    """Like nginx by default, the proxy replaces the Host header and passes redirects on.
+
+    The node has no API keys, so the page must also work without signing in.
+    """
+    node = RealCluster.in_directory(tmp_path, names=["a"], secure=False)
 
     async def forward(request):
-        target = URL(
-            shared_cluster.urls[0] + request.raw_path.removeprefix("/ops/jobs"), encoded=True
-        )
+        target = URL(node.urls[0] + request.raw_path.removeprefix("/ops/jobs"), encoded=True)
         headers = {name: value for name, value in request.headers.items() if name != "Host"}
         async with session.request(
             request.method,
@@ -366,7 +370,7 @@ async def test_web_ui_works_behind_a_proxy_with_a_path_prefix(open_tab, shared_c
     application.router.add_route("*", "/ops/jobs/{rest:.*}", forward)
     runner = web.AppRunner(application)
     await runner.setup()
-    async with aiohttp.ClientSession() as session, Client(shared_cluster.urls) as client:
+    async with node, aiohttp.ClientSession() as session, Client(node.urls) as client:
         try:
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             await client.create(queue="proxied")

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager, suppress
 from support.agents import shop
 from support.agents.jobs import surviving
 from support.agents.model_server import OFFLINE, Call, ModelServer, Say
-from timeball.client import Client, Discard, task
-from timeball.cluster.dev.local_cluster import LocalCluster
+from support.api_keys import APP, WORKER
+from support.real_clusters import RealCluster
+from timeball.client import Discard, task
 
 SCRIPT = (
     Say("Let me look.", [Call("look_up", {"item": item}) for item in ("tea", "slow", "jam")]),
@@ -90,8 +91,8 @@ async def check_agent_survives(module, directory):
     async def is_in_the_last_answer():
         return "This answer" in surviving(entries)
 
-    async with LocalCluster.in_directory(directory) as cluster, Client(cluster.urls) as client:
-        variables = {"TIMEBALL_URLS": ",".join(cluster.urls), shop.EFFECTS: str(effects)}
+    async with RealCluster.in_directory(directory) as cluster, APP.client(cluster.urls) as client:
+        variables = WORKER.variables(cluster.urls) | {shop.EFFECTS: str(effects)}
         with ModelServer(*SCRIPT) as model:
             async with workers(module, variables) as kill_worker, asyncio.TaskGroup() as group:
                 job = await support.submit(client, "Refund my orders.", model.url)

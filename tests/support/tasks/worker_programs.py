@@ -9,7 +9,8 @@ import signal
 import socket
 import sys
 
-from timeball.client import Client, Retry
+from support.api_keys import ADMIN, DEVELOPER, key_for
+from timeball.client import Retry
 from timeball.cluster.dev.local_cluster import free_ports
 
 
@@ -58,11 +59,15 @@ class Project:
         (self.directory / "tasks.py").write_text(text.replace("{queue}", self.queue))
 
     async def run(self, arguments, before=()):
+        """Start a command with the API key that it needs, unless it names a file for that."""
+        env = key_for(arguments).environment(self.urls)
+        if "--api-key-file" in arguments:
+            env |= {"TIMEBALL_API_KEY": "", "TIMEBALL_CA_FILE": ""}
         process = await asyncio.create_subprocess_exec(
             *before,
             *(sys.executable, "-P", "-m", "timeball.client.cli", *shlex.split(arguments)),
             cwd=self.directory,
-            env={**os.environ, "TIMEBALL_URLS": ",".join(self.urls)},
+            env=env,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
@@ -83,6 +88,10 @@ class Project:
         job = await self.client.create(queue=self.queue, payload=payload, retry=retry, **options)
         return job.execution_id
 
+    async def terminate_worker(self, name):
+        async with ADMIN.client(self.urls) as admin:
+            await admin.terminate_worker(name)
+
     async def ended(self, execution_id):
         return await self.client.wait(execution_id, wait_ms=60_000)
 
@@ -96,7 +105,7 @@ class Project:
 @contextlib.asynccontextmanager
 async def open_project(directory, urls):
     """Yield a project, and end its programs afterwards."""
-    async with Client(urls) as client:
+    async with DEVELOPER.client(urls) as client:
         project = Project(directory, client, urls)
         yield project
         for program in project.programs:

@@ -25,7 +25,7 @@ from timeball.client import NotCommitted, current_sync_client, use_client  # noq
 from timeball.client.django.outbox import outboxes  # noqa: E402
 from timeball.client.testing import SyncVirtualCluster  # noqa: E402
 
-WORKER = ("-m", "django", "timeball_worker", "outbox_tasks")
+WORK = ("-m", "django", "timeball_worker", "outbox_tasks")
 
 
 def setUpModule():
@@ -59,7 +59,8 @@ class WithWorker(unittest.TestCase):
         self.assertEqual([each.status().pending for each in outboxes()], [3, 1])
         self.assertEqual(triple.get_result(result.id).status, "READY")
 
-        with subprocess.Popen([sys.executable, *WORKER]) as worker:
+        env = os.environ | {"TIMEBALL_API_KEY": os.environ["WORKER_KEY"]}
+        with subprocess.Popen([sys.executable, *WORK], env=env) as worker:
             try:
                 self.assertEqual((local.result(), kept.result()), (4, 6))
                 self.assertEqual(asyncio.run(awaited.result()), 8)
