@@ -75,6 +75,6 @@ class Breaker:
     def error(self) -> errors.Unavailable:
         """Return the error of a call that is not sent."""
         return errors.Unavailable(
-            "the request was not sent, because no Timeball node has been ready since an earlier "
-            f"call failed: {self.cause}"
+            "the request was not sent, because no Timeball node is ready; check the nodes with "
+            f"`timeball cluster`. An earlier call failed with: {self.cause}"
         )

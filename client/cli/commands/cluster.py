@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -61,6 +62,9 @@ def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
+    cut_off = {node.http_url for node in view.nodes if not node.connected}
+    urls = tuple(sorted(cli.connection.urls, key=cut_off.__contains__))  # its counts are stale
+    cli = cli._replace(connection=dataclasses.replace(cli.connection, urls=urls))
     counts = _leader_counts(cli.brief, view, read_options)
     cli.show(view, lambda _: _text(_with_progress(cli.brief, view), counts))
     full = [  # a follower's own view does not know them
@@ -99,7 +103,7 @@ def _leader_counts(
         queues = cli.collect(Client.queues, MAX_QUEUES, **read_options)
     except click.ClickException:
         return {}
-    return {queue.name: queue for queue in queues}
+    return {queue.name: queue for queue in queues if queue.ready is not None}
 
 
 for command in members.COMMANDS:
