@@ -30,8 +30,7 @@ from random import Random
 from typing import NamedTuple
 
 MAX_ATTEMPTS = 100
-MIN_LATE_PAUSE_MS = 50
-"""After `MAX_ATTEMPTS` no pause is shorter, whatever the `Backoff` allows."""
+"""The most attempts in a row without a pause, so that a `Backoff` of zero cannot spin."""
 MAX_REPEAT_MS = 540_000
 """How long a write that may have been applied is repeated. By default, the cluster remembers a
 request id for ten minutes, so a later repeat could be applied again."""
@@ -214,7 +213,7 @@ class Attempts:
         self._rng = rng
         self._deadline_ms = deadline_ms
         self._pauses = 0
-        self._paused_until_ms = 0
+        self._paused_until_ms = self._unpaused = 0
         self._untrusted: tuple[str, ...] = ()
         self._tried = {self.url}
         self._retry_afters_ms: list[int] = []
@@ -248,7 +247,9 @@ class Attempts:
             self._retry_afters_ms.clear()
             self.url = self._nodes.preferred
         self._paused_until_ms = now_ms + pause_ms
-        if self._paused_until_ms > self._deadline_ms - MIN_ATTEMPT_MS:
+        self._unpaused = 0 if pause_ms else self._unpaused + 1
+        is_late = self._paused_until_ms > self._deadline_ms - MIN_ATTEMPT_MS
+        if is_late or self._unpaused >= MAX_ATTEMPTS:
             return None
         self._tried.add(self.url)
         self.count += 1
@@ -276,5 +277,4 @@ class Attempts:
         left_ms = max(0, self._deadline_ms - now_ms - wanted_ms)
         bound_ms = min(self._backoff.bound_ms(self._pauses), left_ms // 2)
         self._pauses += 1
-        pause_ms = wanted_ms + round(self._rng.uniform(0, bound_ms))
-        return pause_ms if self.count < MAX_ATTEMPTS else max(pause_ms, MIN_LATE_PAUSE_MS)
+        return wanted_ms + round(self._rng.uniform(0, bound_ms))

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from timeball.client.transport.failover import (
     MAX_ATTEMPTS,
     MIN_ATTEMPT_MS,
-    MIN_LATE_PAUSE_MS,
     RULES,
     Attempts,
     Backoff,
@@ -159,7 +158,7 @@ def test_attempts_are_bounded_and_never_pass_the_deadline(troubles, deadline_ms,
     call = attempts(nodes, Random(seed), deadline_ms)
     now_ms = 0
     maybe = False
-    at_once = 0
+    at_once = unpaused = 0
     for trouble, retry_after_ms, took_ms in troubles:
         now_ms += took_ms
         maybe |= RULES[trouble].maybe_applied
@@ -174,4 +173,5 @@ def test_attempts_are_bounded_and_never_pass_the_deadline(troubles, deadline_ms,
             assert pause_ms >= retry_after_ms
         now_ms += pause_ms
         assert now_ms <= deadline_ms - MIN_ATTEMPT_MS
-        assert call.count <= MAX_ATTEMPTS + size * (1 + now_ms // MIN_LATE_PAUSE_MS)
+        unpaused = 0 if pause_ms else unpaused + 1
+        assert unpaused < MAX_ATTEMPTS
