@@ -105,10 +105,10 @@ class _Series:
         self._has_ended_one = True
 
     def check_skipped(self) -> None:
-        """Fail if a stored call was skipped for good, as when a list has lost an item."""
+        """Report a stored call that was skipped for good, as when a list has lost an item."""
         for name in filter(self._is_stored, self._skipped):
             what = f"a node or a tool now ends without its stored answer {self._scope + name!r}"
-            runs.refuse(self._run, what, "Build prompts from checkpoints")
+            runs.doubt(self._run, what, "Build prompts from checkpoints")
 
     def _name_for(self, prompt: str) -> str:
         """Return the first free name of this prompt, or else the first free name of all."""

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from timeball.client.agents import calls, runs
-from timeball.client.agents.instructions import digest_of_sources
 from timeball.client.handlers.durable_methods import UNCHECKED
+from timeball.client.messages import Checkpoint, split_result
 
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
 _SIGNED_QUERY = re.compile(r"\?[\w%&=+/:;.~-]*(?i:signature|sig|token)=[\w%&=+/:;.~-]*")
@@ -50,7 +50,6 @@ class Question:
     """A request to a model, in terms that all frameworks share.
 
     Attributes:
-        sources: The texts and functions from which the agent builds its instructions.
         prompt: What the user has said, in the whole conversation.
         replies: What the assistant has said, and each `tool_call` that it has made.
         length: The number of messages in the conversation.
@@ -62,7 +61,6 @@ class Question:
     """
 
     instructions: Sequence[str]
-    sources: Sequence[object]
     prompt: Sequence[str]
     replies: Sequence[str]
     length: int
@@ -86,7 +84,7 @@ class ModelCall:
         """Whether nothing but its tools tells this agent from another."""
         self._asked: dict[str, Any] = {
             "instructions": _without_times(question.instructions),
-            "sources": digest_of_sources(question.sources),
+            "sources": "",  # workers of 0.17 to 0.19 read it
             "prompt": _without_times(question.prompt),
             "replies": _without_times([*filter(None, question.replies)]),
             "length": question.length,
@@ -102,9 +100,8 @@ class ModelCall:
             self._agent.check_new_call()
         if self._agent is not None and self._is_checked:
             self._agent.check_not_inserted()
-            run, name = self._agent.run, self._agent.name
-            if run.notes.get(__name__, {}).get(_key_of(self._asked), name) != name:
-                runs.refuse(run, f"another run has taken the stored answer for {name!r}", _REMEDY)
+            differences = self._agent.run.start_durable().differences
+            differences.compare(_key_of(self._asked), None, _stored_question)
             if self._asked["is_correction"]:
                 self._agent.check_new_correction()
 
@@ -114,52 +111,33 @@ class ModelCall:
         return {**answer, "question": {**self._asked, "tools": sorted(tools)}}
 
     def answer_in(self, stored: dict[str, Any]) -> dict[str, Any]:
-        """Reverse `with_question`. Fail the attempt if the answer is to another question."""
+        """Reverse `with_question`. Report an answer that is to another question."""
         run, asked, earlier = self._run, self._asked, stored.pop("question", None)
         if self._agent is not None:
             self._agent.is_unrecorded = earlier is None
         if run is None or earlier is None or not self._is_checked:
             return stored
-        if is_recomputed := self._is_recomputed(earlier):
-            asked = {**asked, "instructions": earlier["instructions"]}
         found = [text for part, text in _DIFFERENCES.items() if earlier[part] != asked[part]]
         if not set(earlier["tools"]) <= set(self._tools.values()):
             found.append("a tool that is gone or has other parameters")
-        if found:
-            where = run.scope_name or "model"
-            what = f"the stored answer of {where!r} is to a request with {' and '.join(found)}"
-            runs.refuse(run, what, _REMEDY)
-        if is_recomputed:
-            assert self._agent is not None
-            run.notes.setdefault(__name__, {})[_key_of(earlier)] = self._agent.name
-            run.warn(
-                "a function has built other instructions than in an earlier run, and the stored "
-                "answer is used; make that function `checkpointed`"
-            )
-        elif earlier["exact"] != asked["exact"]:
-            run.warn(
-                "a model's prompt or instructions have another date or time than in an earlier "
-                "run, and the stored answer is used; get the date from a checkpoint"
-            )
+        where, how = run.scope_name or "model", " and ".join(found) or "other text"
+        what = f"the stored answer of {where!r} is to a request with {how}"
+        differences = run.start_durable().differences
+        differences.compare(_key_of(asked), _key_of(earlier), _stored_question, what)
+        if found or earlier["exact"] != asked["exact"]:
+            differences.doubt(what, _REMEDY)
         return stored
-
-    def _is_recomputed(self, earlier: dict[str, Any]) -> bool:
-        """Whether the same code has built other instructions, for what must be the same run.
-
-        If only their instructions tell two runs apart, the items of a loop may have shifted.
-        """
-        if self._agent is None or earlier["instructions"] == self._asked["instructions"]:
-            return False
-        is_same_code = earlier["sources"] == self._asked["sources"] != ""
-        return is_same_code and not any(
-            all(other[part] == earlier[part] for part in ("sources", "prompt", "length"))
-            and other["instructions"] != earlier["instructions"]
-            for other in self._agent.questions_of_other_runs
-        )
 
 
 def _key_of(question: dict[str, Any]) -> tuple[str, int]:
     return question["exact"], question["length"]
+
+
+def _stored_question(stored: Checkpoint) -> tuple[str, int] | None:
+    match calls.restored(split_result(stored.value)[0]):
+        case {"question": {"exact": str(), "length": int()} as question}:
+            return _key_of(question)
+    return None
 
 
 def _digest(*texts: str) -> str:
@@ -168,5 +146,5 @@ def _digest(*texts: str) -> str:
 
 
 def _without_times(texts: Sequence[str]) -> str:
-    """As in the arguments of any checkpoint, correct code may pass the current time."""
+    """Workers of 0.17 to 0.19 compare these digests too, so their format must not change."""
     return _digest(*(_TIME.sub("?", text) for text in texts))

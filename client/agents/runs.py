@@ -2,7 +2,7 @@
 
 New code may reject a stored answer that the old code accepted, or the reverse. The run would then
 end with another result, to which the task would apply an approval of the first one. So a replay
-must use every stored answer, and a run that has ended makes no new call.
+that leaves out a stored answer is reported, and a run that has ended makes no new call.
 """
 
 from __future__ import annotations
@@ -11,12 +11,10 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import cached_property
 from itertools import dropwhile, takewhile
 from typing import Any, NoReturn
 
 from timeball.client.agents import calls, lost_state
-from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.messages import Checkpoint, digest_of, split_result
@@ -30,18 +28,20 @@ from timeball.client.messages.internal_records import (
 _DEFAULT_NAMES = ("agent", "LangGraph")
 _MODEL_CALL = re.compile(r"(?P<node>[^/]+/)?model( \d+)?")
 _TOOL_SCOPE = re.compile(r"(?P<tool>[^/]+) [0-9a-f]{8}( \d+)?/")
+_NUMBER = re.compile(r"( \d+|\[\d+\])(?=/)")
+_USE_CHECKPOINTS = "Get a loop's items, and all else that an agent depends on, from checkpoints"
 
 _CURRENT: ContextVar[AgentRun | None] = ContextVar("timeball_agent", default=None)
 
 
 def refuse(run: ExecutionContext, what: str, remedy: str = "") -> NoReturn:
-    """Fail the attempt, also if the framework or the task catches the error."""
-    run.start_durable().fail(
-        CheckpointMismatch(
-            f"{what}. If a deploy has changed, added or removed an agent, keep the old code for "
-            f"runs in flight with run.patched or a pinned task{remedy and '. '}{remedy}"
-        )
-    )
+    """Fail the attempt for a proven fault, also if the framework or the task catches the error."""
+    run.start_durable().differences.refuse(what, remedy)
+
+
+def doubt(run: ExecutionContext, what: str, remedy: str = _USE_CHECKPOINTS) -> None:
+    """Report a difference that live data can cause too. If the replay goes on, this returns."""
+    run.start_durable().differences.doubt(what, remedy)
 
 
 class ScopeRecord:
@@ -73,7 +73,7 @@ class ScopeRecord:
         return sum(not _TOOL_SCOPE.match(name) for name in self._inside(self._durable.made))
 
     def check_tools(self, tools: Collection[str] | None = None) -> None:
-        """Fail if a call of these tools, or of any, is left out before the next stored answer."""
+        """Report a call of these tools, or of any, that is left out before the next answer."""
         labels, unreached = set(map(calls.label, tools or ())), self._unreached()
         for name in unreached:
             if "/" not in name and _MODEL_CALL.fullmatch(name):
@@ -81,7 +81,7 @@ class ScopeRecord:
             if (scope := _TOOL_SCOPE.match(name)) and (tools is None or scope["tool"] in labels):
                 stored = [each for each in self._earlier if each.startswith(scope[0])]
                 if set(stored) <= set(unreached):
-                    refuse(
+                    doubt(
                         self.run,
                         f"{self.name!r} has called the tool {scope['tool']!r}, but this code "
                         "lacks that tool or rejects the stored arguments",
@@ -117,18 +117,6 @@ class AgentRun(ScopeRecord):
         if self._added and self._displaced_call():
             self._durable.add_fact(record, sorted(self._added))
 
-    @cached_property
-    def questions_of_other_runs(self) -> list[dict[str, Any]]:
-        """The stored questions of the runs whose scopes differ from this one only by a number."""
-        first = self.name.rpartition(" ")[0] if self.is_repeat else self.name
-        answer = re.compile(rf"{re.escape(first)}( \d+)?/{_MODEL_CALL.pattern}")
-        values = (
-            calls.restored(split_result(each.value)[0])
-            for each in list(self._durable.stored.values())
-            if answer.fullmatch(each.name) and not each.name.startswith(self._prefix)
-        )
-        return [x["question"] for x in values if isinstance(x, dict) and "question" in x]
-
     def declare_nodes(self, names: Collection[str]) -> None:
         """Record the nodes of a graph, or compare them with those that the run has begun with."""
         record, nodes = GRAPH_NODES + digest_of(self.name), calls.digest(*sorted(names))
@@ -143,23 +131,23 @@ class AgentRun(ScopeRecord):
             self._refuse_new_call()
         if self._has_other_nodes and (ahead := self._unreached()):
             what = f"{self.name!r} has other nodes, and would make a new call before {ahead[0]!r}"
-            refuse(self.run, what)
+            doubt(self.run, what)
         if self._outer is not None:
             self._outer.check_new_call()
 
     def check_not_inserted(self) -> None:
-        """Fail if a new run stands before a stored receive, or before another agent and a wait.
+        """Report a new run that stands before a stored receive, or before another agent and a wait.
 
         Its result would get the approval of another result. It may also be that agent with a new
         name, whose tools would run again. A task that has come past that place in any branch is not
-        refused. An agent inside another is compared only with the calls of its tool or node.
+        reported. An agent inside another is compared only with the calls of its tool or node.
         If another branch may still make those calls, only the receive can tell (`AgentRuns`).
         """
         if displaced := self._displaced_call():
             verb = "run" if displaced.kind == "value" else "waited for"
             other = f"{verb} {displaced.name.removesuffix('/prompt')!r}"
             remedy = "If it is only added, you can also run it inside `with run.unchecked():`"
-            refuse(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
+            doubt(self.run, f"the task now runs {self.name!r} where it has {other}", remedy)
 
     def _displaced_call(self) -> Checkpoint | None:
         if _count_answers(self._earlier) or not self._is_in_sequence:
@@ -208,7 +196,7 @@ class AgentRun(ScopeRecord):
     def finish(self) -> None:
         """Call this when the run has its result, before the task gets it."""
         for name in filter(_MODEL_CALL.fullmatch, self._unreached()):
-            refuse(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
+            doubt(self.run, f"the run {self.name!r} now ends without its stored answer {name!r}")
         answers = _count_answers(self._inside(self._durable.stored))
         self._durable.agent_runs.finish(self.name)
         if answers:
@@ -278,13 +266,22 @@ def check_prompt_sync(run: ExecutionContext, prompt: str, is_repeat: bool) -> No
 
 
 def _comparing(run: ExecutionContext, asked: str, is_repeat: bool) -> AbstractContextManager[Any]:
-    """A later run fails, since a loop's items may have shifted. `questions` judges the first."""
+    """The items of a loop may have shifted. A first run is judged by the questions it asks."""
     durable = run.start_durable()
+    durable.differences.needs_digest = True
     stored = durable.stored.get(durable.scopes.qualify("prompt"))
-    if stored is None or stored.value in (asked, None) or UNCHECKED.get():
+    if stored is None or stored.value is None or UNCHECKED.get():
         return nullcontext()
-    what = f"{run.scope_name!r} has another input than in an earlier run"
-    if is_repeat:
-        refuse(run, what, "Get a loop's items, and all else that a prompt uses, from a checkpoint")
-    run.warn(f"{what}; build its prompt from the task's arguments and checkpoints")
+    own, what = _prompt_of(stored), f"{run.scope_name!r} has another input than in an earlier run"
+    durable.differences.compare(own and (own[0], asked), own, _prompt_of, what)
+    if stored.value == asked:
+        return nullcontext()
+    report = durable.differences.doubt if is_repeat else durable.differences.warn
+    report(what, _USE_CHECKPOINTS)
     return run.unchecked()
+
+
+def _prompt_of(stored: Checkpoint) -> tuple[str, str] | None:
+    """Return an agent's name without its number, and the digest of its input."""
+    is_prompt = stored.name.endswith("/prompt") and isinstance(stored.value, str)
+    return (_NUMBER.sub("", stored.name), stored.value) if is_prompt else None

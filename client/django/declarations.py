@@ -13,6 +13,7 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
+from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.django.jobs import DjangoTask
 from timeball.client.django.named_limits import declared_limits
 from timeball.client.tasks import Task
@@ -25,6 +26,7 @@ class DeclaredDjangoTask(Task[..., Any]):
     def __init__(self, run: Any, task: DjangoTask) -> None:
         super().__init__(run, name=task.module_path, options={"queue": task.queue_name})
         self._task = task
+        self._parameters.code = LoadedCode(task.func)
         self.__doc__ = task.func.__doc__
         self.declared_options = {**self.options, "limits": declared_limits(task)}  # for its worker
         self.is_declared = hasattr(task.get_backend(), "worker_tasks")  # it is Timeball's

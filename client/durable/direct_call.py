@@ -29,6 +29,7 @@ async def call_handler(
         if handler.run_in != "loop":
             return await plain(partial(call_plain, handler.function, context))
         mark_as_root()
+        context.handler = handler.function
         return await handler.function(context)
 
     CURRENT.set(context)

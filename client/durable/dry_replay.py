@@ -50,6 +50,8 @@ class Replay:
     error: BaseException | None = None
     """What would fail the attempt. This includes a `CheckpointMismatch` that it has caught."""
     suspension: Suspension | None = None
+    is_lenient: bool = False
+    """Whether it has the code that has stored the calls, so that a worker tolerates differences."""
 
     def note_call(self, call: DurableCall) -> None:
         """Record a call, on the stack of the code that makes it."""
@@ -132,6 +134,7 @@ class _DryRun(DurableRun):
     def finish(self, outcome: object) -> None:
         """Record how the handler has ended."""
         outcome, self._replay.suspension = self.end(outcome), self.suspension
+        self._replay.is_lenient = self.differences.is_lenient
         if not isinstance(outcome, BaseException):
             self._replay.result = outcome
         elif self.suspension is None:

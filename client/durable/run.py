@@ -29,6 +29,7 @@ from timeball.client.durable.observed.introspection import calling_line
 from timeball.client.durable.record.calls import CALLS, CallCoroutine, DurableCall, ReceiveCall
 from timeball.client.durable.record.checkpoint_values import warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.names import checked_name
 from timeball.client.durable.record.table import CheckpointTable, copied
 from timeball.client.durable.record.writers import RunWriter, writer_over
@@ -151,6 +152,11 @@ class DurableRun:
         """The agents that the handler has run."""
         return self._call_runner.agent_runs
 
+    @property
+    def differences(self) -> Differences:
+        """Judges a replay that differs."""
+        return self._call_runner.differences
+
     def patched(self, name: str, blocking: bool) -> Any:
         """Return whether the run takes a patch with `blocking`, and else a coroutine."""
         name = self.scopes.qualify(checked_name(name))
@@ -225,6 +231,7 @@ class DurableRun:
             await stop_if_unreached(
                 self._context, self._call_runner.time_limits, self._call_runner.cleanup, blocking
             )
+            self.differences.check_moved()
             self._call_runner.receives.check_change()
             self._call_runner.handled_errors.check()
 
@@ -321,6 +328,7 @@ class DurableRun:
         self._decision.raise_if_made()
         if self.made and STOP_RAISED_NOTE in self._context.notes:  # it may have skipped steps
             self._context.raise_if_cancelled()
+        self.differences.check_moved()
         self._call_runner.receives.check_result()
         self._call_runner.refuse_other_path()
 

@@ -198,6 +198,7 @@ class ExecutionContext(DurableMethods):
         "durable",
         "error",
         "follow_ups",
+        "handler",
         "is_interrupted",
         "may_finish",
         "notes",
@@ -240,6 +241,8 @@ class ExecutionContext(DurableMethods):
         """The jobs that the handler has enqueued, once there are any (for the worker)."""
         self.task_call: tuple[Any, Mapping[str, Any]] | None = None
         """The `Parameters` of the task, and the arguments that it has got (for the worker)."""
+        self.handler: object = None
+        """The function that is called with this context (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:

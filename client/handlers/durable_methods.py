@@ -7,6 +7,7 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
+    Hashable,
     Iterable,
     Iterator,
     Mapping,
@@ -73,6 +74,8 @@ class Scope:
 
 DRY_NOTE = "dry replay"
 """Marks a replay that is no attempt, so that no hook or signal announces its outcome."""
+STRICT_NOTE = "strict replay"
+"""Makes a test refuse every replay that differs, as `strict_replay` does."""
 BATCH_NOTE = "batch"
 """In the notes of a context, the contexts of the jobs that share its call."""
 
@@ -136,6 +139,23 @@ class RunsOfAgents(Protocol):
     def is_only_in(self, prefix: str, entered: object) -> bool: ...
 
 
+class ReplayDifferences(Protocol):
+    """Judges a replay that differs; see `durable.record.differences.Differences`."""
+
+    needs_digest: bool
+
+    def doubt(self, what: str, remedy: str) -> None: ...
+    def refuse(self, what: str, remedy: str = "") -> NoReturn: ...
+    def warn(self, what: str, remedy: str) -> None: ...
+    def compare(
+        self,
+        asked: Hashable,
+        stored: Hashable | None,
+        question_of: Callable[[Checkpoint], Hashable | None],
+        what: str = "",
+    ) -> None: ...
+
+
 class Durable(Protocol):
     """The durable state of one lease; see `durable.run.DurableRun`."""
 
@@ -151,6 +171,8 @@ class Durable(Protocol):
     def acquisitions(self) -> RunLimits: ...
     @property
     def agent_runs(self) -> RunsOfAgents: ...
+    @property
+    def differences(self) -> ReplayDifferences: ...
     def patched(self, name: str, blocking: bool) -> Any: ...
     def timeout(self, name: str, duration: Duration | datetime) -> Any: ...
     def note_timer(self, timer: Any) -> None: ...

@@ -88,6 +88,7 @@ def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerS
 def call_plain(function: Handler, context: ExecutionContext) -> object:
     """Call a plain handler in this thread, as the current execution."""
     CURRENT.set(context)
+    context.handler = function
     HANDLER_THREADS[context] = threading.current_thread()
     try:
         result = function(context)

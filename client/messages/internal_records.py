@@ -42,6 +42,7 @@ GRAPH_NODES = "$nodes-"  # a digest of the nodes with which a run of a graph has
 MODEL_PROMPT = "$asked-"  # the prompts of model calls whose numbers depend on timing
 AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
 ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
+CODE = "$code-"  # a digest of the code that has made the calls
 KEPT = "$kept-"  # a reply from before the last restart
 
 # Names of writes and calls that create no record.
@@ -68,8 +69,8 @@ def is_internal(name: str) -> bool:
 
 
 def has_progress(names: Iterable[str]) -> bool:
-    """Whether a job has a record besides the one that `continue_from` creates it with."""
-    return any(name != CONTINUED_CHECKPOINT for name in names)
+    """Whether a job has a record besides those that precede its first step."""
+    return any(name != CONTINUED_CHECKPOINT and not name.startswith(CODE) for name in names)
 
 
 def is_reserved_message(name: str) -> bool:

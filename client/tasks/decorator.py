@@ -41,6 +41,7 @@ def task(
     soft_timeout_ms: Duration | None = None,
     sensitive: Sequence[str] | None = (),
     wait_for_worker: timedelta | None = None,
+    strict_replay: bool = False,
     **options: Unpack[TaskOptions],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
@@ -61,6 +62,8 @@ def task(
             They are still stored as they are.
         wait_for_worker: How long a job whose argument names do not fit the function waits for a
             worker with other code, before its attempts fail. Default: an hour.
+        strict_replay: Refuse a replay that differs from the stored calls even if the task's code is
+            the same, as when a prompt has live data. Default: it goes on with a warning.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             `timeout`, `deadline`, `expires_after` and `cleanup_timeout` take a timedelta for
             the `…_ms` ones.
@@ -80,5 +83,6 @@ def task(
         soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),
         sensitive=sensitive,
         wait_for_worker=wait_for_worker,
+        strict_replay=strict_replay,
     )
     return make if function is None else make(function)

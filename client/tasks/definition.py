@@ -12,6 +12,7 @@ from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
+from timeball.client.definitions.code_digest import LoadedCode
 from timeball.client.definitions.headers import APP_HEADER, checked_headers
 from timeball.client.definitions.named_limits import fixed_costs
 from timeball.client.definitions.times import Duration
@@ -129,6 +130,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         soft_timeout_ms: Duration | None = None,
         sensitive: Sequence[str] | None = (),
         wait_for_worker: timedelta | None = None,
+        strict_replay: bool = False,
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -161,6 +163,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         check_limits(self.options.get("limits"), self._parameters, self.name)
         self._parameters.fixed_costs = fixed_costs(self.options.get("limits"))
         self._parameters.time_zone = cron_zone(self.options.get("schedule"))
+        if not isinstance(strict_replay, bool):
+            raise TypeError(f"task {self.name!r}: strict_replay is a bool, got {strict_replay!r}")
+        self._parameters.code = LoadedCode(function, strict_replay)
         warn_if_refused(self.options, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)

@@ -73,6 +73,7 @@ class RunSettings(TypedDict, total=False):
     soft_timeout_ms: Duration | None
     sensitive: Sequence[str] | None
     wait_for_worker: timedelta | None
+    strict_replay: bool
 
 
 class TaskDefaults(RunSettings, JobDurations, Pinning, JobKeywords, total=False):

@@ -17,6 +17,7 @@ from timeball.client.messages import (
     Delivery,
 )
 from timeball.client.messages.worker import MAX_WORKER_APPS
+from timeball.client.runtime.loaded_sources import loaded_sources
 from timeball.client.tasks.app import App
 from timeball.client.tasks.batch import BatchTask
 from timeball.client.tasks.definition import Task
@@ -73,6 +74,7 @@ class TaskRoute:
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
         """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""
+        loaded_sources("")  # the modules that were imported after the tasks
         queues: dict[str, dict[str, Task[..., Any]]] = {}
         for each in tasks:
             if not isinstance(each, Task):

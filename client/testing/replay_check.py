@@ -21,6 +21,7 @@ from timeball.client.durable.dry_replay import Replay, dry_replay, dry_replay_bl
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.run import DurableRun
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
+from timeball.client.handlers.durable_methods import STRICT_NOTE
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import encode_result, original_error
 from timeball.client.handlers.user_line import user_line
@@ -124,6 +125,7 @@ class _Check(Replay):
         self._expected: object = None
         payload, step = copy.deepcopy((context.payload, context.step))  # the task may change them
         self._again = _ReplayContext(replace(context.delivery, payload=payload, step=step))
+        context.notes[STRICT_NOTE] = self._again.notes[STRICT_NOTE] = True
         access = context.worker_access
         assert access is not None
         self._again.worker_access = access._replace(on_progress=lambda _: None)

@@ -148,6 +148,7 @@ class HandlerRunner:
             if lease.needs_store:
                 await self._transfers.load_values(lease)
             if chosen is not None and chosen.run_in == "loop":
+                context.handler = chosen.function
                 result = await chosen.function(context)
             else:
                 result = await self._call_through_middleware(lease)
@@ -195,6 +196,7 @@ class HandlerRunner:
         chosen = self._route(context)
         if chosen.run_in == "loop":
             mark_as_root()
+            context.handler = chosen.function
             try:
                 return await chosen.function(context)
             except asyncio.CancelledError:

@@ -11,9 +11,10 @@ DAY = timedelta(days=1)
 
 
 def release(function, app=None, **options):
-    """Return a function as the task "order" of a new app."""
+    """Return a function as the task "order" of a new app. Its variables may stand for a deploy."""
     retry = Retry(initial_ms=10**8, max_ms=10**8)
-    return (app or App("shop")).task(**{"name": "order", "retry": retry, **options})(function)
+    defaults = {"name": "order", "retry": retry, "strict_replay": True}
+    return (app or App("shop")).task(**defaults | options)(function)
 
 
 async def work(client, *tasks):

@@ -42,6 +42,7 @@ from timeball.client.durable.record.calls import (
 )
 from timeball.client.durable.record.checkpoint_values import is_raised, warn_if_sensitive
 from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.names import CodeChanges, UsedNames
 from timeball.client.durable.record.raised import (
     KINDS_WITH_EFFECTS,
@@ -99,12 +100,20 @@ class CallRunner:
         self._waits.scopes.rewind()
         self.raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
-        self._changes = CodeChanges(self._context, self._table)
-        self.agent_runs = AgentRuns(self._context, self._table)
+        self.differences = Differences(
+            self._context,
+            self._table,
+            self._decision,
+            self._interruptions.made,
+            self._interruptions.unfinished,
+        )
+        self._changes = CodeChanges(self._context, self._table, self.differences)
+        self.agent_runs = AgentRuns(self._context, self._table, self.differences)
         self.receives = ReceiveOrder(
             self._context,
             self._table,
             self._decision,
+            self.differences,
             self._interruptions.made,
             self.agent_runs.is_only,
         )
@@ -313,6 +322,7 @@ class CallRunner:
                 if calls[0].name not in table.stored:
                     self.receives.check_new(calls[0])
                     self.handled_errors.check()
+                    self.differences.note_new(calls, self.agent_runs.is_only)
                 await self._settle_or_raise(calls, task, may_stay=then is None)
                 await self.time_limits.raise_if_late(calls, task)
                 if task is not None and timers and interruptions.is_held(calls, timers):

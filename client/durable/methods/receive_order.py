@@ -1,13 +1,12 @@
 """Keeps a stored message with the receive that took it, when a deploy shifts their numbers.
 
-Only its place identifies a receive (see `places`). A replay is refused in two cases:
+Only its place identifies a receive (see `places`). `differences` judges two cases:
 
 - It reaches a stored receive without a call that preceded it, and after one that did not.
   Either difference alone only causes a warning, because a loop over live data has the same effect.
 - A branch has a new effect between two of its stored receives of one name. That looks the same as
   the code after the second receive, once the first is removed. An effect is a call, a change or the
   task's result. New stream items are held back instead, since their number may vary.
-  A loop that has only waited between those receives is exempt: it may end when live data changes.
 
 Another branch may lag, so each is compared only with its own calls. While a handler has no other,
 the order of the table is its own. That also covers the receives which have recorded no place.
@@ -17,23 +16,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from functools import cached_property
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
-from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.methods.requests import takes_message
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.names import unnumbered
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, Place, mark_of, place_of
-from timeball.client.durable.record.raised import KINDS_WITH_EFFECTS
 from timeball.client.durable.record.table import CheckpointTable, without_values
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import PoolWork, running_branch
-from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import ENQUEUED, is_internal
 from timeball.client.runtime.running import IN_POOL
 
@@ -56,16 +53,17 @@ class ReceiveOrder:
         context: ExecutionContext,
         table: CheckpointTable,
         decision: Decision,
+        differences: Differences,
         made: Collection[str],
         is_alone: Callable[[], bool],
     ) -> None:
         self._context, self._decision, self._made = context, decision, made
         self._stored, self._is_alone, self._token = table.stored, is_alone, object()
+        self._differences, self._streams = differences, table.streams
         self._index = {name: index for index, name in enumerate(table.stored)}
         receives = (x for x in table.stored.values() if x.kind == "receive")
         self._last = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         """By scoped name, the last stored receive."""
-        self._idle_from = _idle_from(table.stored.values())
         self._steps = [name for name in reversed(self._index) if not is_internal(name)]
         """The stored calls, latest first. Those that are made leave from the end."""
         self._furthest: tuple[float, str] = (-1, "")
@@ -107,11 +105,11 @@ class ReceiveOrder:
             _Receive(call.name, branch, line, place),
         )
         answer = self._stored.get(earlier.name) if earlier and earlier.line != line else None
-        if answer and answer.message_id and call.name not in self._stored and self._is_checked():
+        is_new = answer and answer.message_id and call.name not in self._stored
+        if is_new and self._is_checked() and self._differences.has_other_code:
             self._context.warn(
-                f"the task receives {name!r} on several lines. Only their order tells those calls "
-                "apart, so if a deploy adds one, it may get the message of another. "
-                f"{NAME_THE_SUBJECT}"
+                f"the task receives {name!r} on several lines, and its code has changed. If the "
+                f"deploy has added one, that has got the message of another. {NAME_THE_SUBJECT}"
             )
 
     def note_outcome(self, call: DurableCall) -> None:
@@ -124,10 +122,7 @@ class ReceiveOrder:
             return
         last = self._last.get(name := call.scoped_name)
         if last is not None and last.name not in self._made and takes_message(call):
-            if self._index.get(call.name, -1) < self._idle_from[name]:
-                self._taken[name] = self._latest[name]
-            else:
-                self._taken.pop(name, None)
+            self._taken[name] = self._latest[name]
         if not self._is_alone():  # another branch may be the one that makes the later receives
             self._taken = {name: x for name, x in self._taken.copy().items() if self._is_own(name)}
         elif not is_internal(call.name):
@@ -147,7 +142,7 @@ class ReceiveOrder:
     # --- at a stored receive -----------------------------------------------------------------
 
     def check_stored(self, call: DurableCall) -> None:
-        """Fail if a stored receive now follows other calls."""
+        """Report a stored receive that now follows other calls."""
         index, stored = self._index.get(call.name), self._stored.get(call.name)
         if index is None or stored is None or stored.kind != "receive" or is_internal(call.name):
             return
@@ -157,7 +152,7 @@ class ReceiveOrder:
             while self._steps and self._steps[-1] in self._made:
                 self._steps.pop()
             if self._steps and self._index[skipped := self._steps[-1]] < index:
-                self._fail(
+                self._doubt(
                     call.name, f"followed {skipped!r}, but now follows {self._furthest[1]!r}"
                 )
         was, now = place_of(stored), place_of(call)
@@ -170,8 +165,8 @@ class ReceiveOrder:
         is_repeated = self._last[call.scoped_name].name != call.scoped_name
         may_have_moved = not is_repeated and (was.follows_other_name or now.follows_other_name)
         if len(changes) == 2 and not may_have_moved:
-            self._fail(call.name, ", but ".join(changes))
-        if changes:
+            self._doubt(call.name, ", but ".join(changes))
+        if changes and not self._differences.has_warned:
             self._context.warn(
                 f"the stored receive {call.name!r} {changes[0]}, unlike in another run, and keeps "
                 f"its message. If a deploy has added this receive, that message answers another "
@@ -185,18 +180,18 @@ class ReceiveOrder:
     # --- at a new effect ---------------------------------------------------------------------
 
     def check_new(self, call: DurableCall) -> None:
-        """Fail if a call that is not stored may act on the message of an earlier receive."""
+        """Report a call that is not stored, if it may act on the message of an earlier receive."""
         if self._taken and not is_internal(call.name):
-            self._refuse(self._left_behind(), f"the new call {call.name!r}")
+            self._report(self._left_behind(), f"the new call {call.name!r}")
 
     def check_change(self) -> None:
         """Like `check_new`, for a change that is not in the enqueue log."""
         names = filter(self._has_log_of, self._left_behind())
-        self._refuse(list(names), "a new enqueue, message or other change")
+        self._report(list(names), "a new enqueue, message or other change")
 
     def check_result(self) -> None:
         """Like `check_new`, for the end of the handler."""
-        self._refuse(self._left_behind(), "the task's result")
+        self._report(self._left_behind(), "the task's result")
 
     def is_in_doubt(self) -> bool:
         """Whether the current branch has yet to show that it has the right messages."""
@@ -227,38 +222,21 @@ class ReceiveOrder:
         logs = (x for x, at in self._index.items() if at < index and x.startswith(ENQUEUED))
         return place.is_logged and (not place.has_changes or any(logs))
 
-    def _refuse(self, names: list[str], effect: str) -> None:
+    def _report(self, names: list[str], effect: str) -> None:
         for name in names:
             taken, last = self._latest[name], self._last[name].name
             where = "" if self._decision.user_line() else taken.line
-            self._fail(taken.name, f"now leads to {effect} before the stored {last!r}", where)
+            self._doubt(taken.name, f"now leads to {effect} before the stored {last!r}", where)
+            self._taken.pop(name, None)
+            self._streams.release_all()
 
-    def _fail(self, receive: str, change: str, line: str = "") -> NoReturn:
-        self._decision.fail(
-            CheckpointMismatch(
-                f"{line}{line and ': '}the stored receive {receive!r} {change}, so its message "
-                "may answer another question. Keep the old calls for runs in flight with "
-                "run.patched or a pinned task, and get live data, such as a loop's items, and any "
-                "random argument from a checkpoint. If the message still applies, make the changed "
-                "call inside `with run.unchecked():`"
-            )
+    def _doubt(self, receive: str, change: str, line: str = "") -> None:
+        self._differences.doubt(
+            f"{line}{line and ': '}the stored receive {receive!r} {change}, so its message may "
+            "answer another question",
+            "Get live data, such as a loop's items, from a checkpoint. If the message still "
+            "applies, make the changed call inside `with run.unchecked():`",
         )
-
-
-def _idle_from(stored: Iterable[Checkpoint]) -> dict[str, int]:
-    """By scoped name, the index from which a task has only waited for it again, on one line."""
-    found: dict[str, int] = {}
-    effect = 0
-    for index, each in enumerate(stored):
-        if is_internal(each.name):
-            effect = index if each.name.startswith(ENQUEUED) else effect
-        elif each.kind in KINDS_WITH_EFFECTS:
-            effect = index
-        elif each.kind == "receive":
-            name = unnumbered(each.name)
-            moved = index if place_of(each).is_on_other_line else found.get(name, 0)
-            found[name] = max(effect, moved)
-    return found
 
 
 def _has_ended(branch: object) -> bool:

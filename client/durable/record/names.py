@@ -2,7 +2,8 @@
 
 A name that repeats is numbered by position. If the items shift, after data or code has changed,
 each call would get the value of another, which is an error. A name that is used once says which
-step it is, so its value stands.
+step it is, so its value stands. The task has no name to give a call from `next_name`, such as that
+of a `checkpointed` function, so `differences` judges those.
 
     $repeats-…   this name repeats; written before its second function runs
     $tried-…     this call has used its idempotency key and has raised; it has the call's hash
@@ -20,6 +21,7 @@ from typing import Any
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import is_ordered
 from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import TICKS
@@ -129,9 +131,12 @@ def tried_marker(name: str) -> str:
 class CodeChanges:
     """Compares one call of a handler with the checkpoints that it began with."""
 
-    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, differences: Differences
+    ) -> None:
         self._context = context
         self._table = table
+        self._differences = differences
         self._first_hashes: dict[str, int] = {}
         self._has_tried = any(name.startswith(TRIED) for name in table.stored)
         self._unreached = {name: None for name in table.stored if not is_internal(name)}
@@ -150,7 +155,7 @@ class CodeChanges:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
         self._unreached.pop(call.name, None)
         if (first := self._different.get(call.series or call.scoped_name)) is not None:
-            raise _shifted(first)
+            self._report_shift(first)
         if not call.call_hash:
             return
         table = self._table.stored
@@ -169,15 +174,18 @@ class CodeChanges:
             # Each fact costs a write, so those of a long loop share one.
             if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
                 self.queue_facts()
+        if call.series:
+            stored = table.get(call.name)
+            own = stored and (stored.call_hash if differs else call.call_hash)
+            what = f"checkpoint {call.name!r} was stored for other arguments"
+            self._differences.compare(call.call_hash, own, _call_hash, what)
         if differs and call.name in table:
-            self._refuse_if_repeated(call)
+            self._report(call, "was stored for", "the stored outcome is used")
             self._different[call.series or call.scoped_name] = call
-            self._warn(call, "was stored for", "the stored outcome is used")
         elif call.kind == "value":
             self._note_repeat(call)
             if differs:
-                self._refuse_if_repeated(call)
-                self._warn(call, "was tried with", "it gets the same checkpoint_key")
+                self._report(call, "was tried with", "it gets the same checkpoint_key")
 
     def _compare_forms(
         self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint
@@ -232,23 +240,40 @@ class CodeChanges:
         if is_other and call.name == f"{given}#2" and call.name not in self._table.stored:
             self._table.add_value_fact(_repeats_marker(given), given)
 
-    def _refuse_if_repeated(self, call: DurableCall) -> None:
+    def _report(self, call: DurableCall, what: str, consequence: str) -> None:
+        """Judge a call whose hash differs from the stored one."""
         given, table = call.scoped_name, self._table.stored
-        if call.name != given or f"{given}#2" in table or _repeats_marker(given) in table:
-            raise _shifted(call)
-        if call.series and (call.series != given or f"{given} 2" in table):
-            raise _shifted(call)
+        is_repeated = call.name != given or f"{given}#2" in table or _repeats_marker(given) in table
+        if is_repeated or (call.series and (call.series != given or f"{given} 2" in table)):
+            self._report_shift(call)
+            return
+        what = f"checkpoint {call.name!r} {what} another function or other arguments"
+        if call.series:
+            self._differences.warn(what, f"{_STORE_IT}. {_OPT_OUT}")
+        elif not self._differences.has_warned:
+            self._context.warn(
+                f"{what}, and {consequence}. {_STORE_IT}. If this is another step, or another item "
+                f"of a loop, give it another name. {_OPT_OUT}"
+            )
 
-    def _warn(self, call: DurableCall, what: str, consequence: str) -> None:
-        self._context.warn(
-            f"checkpoint {call.name!r} {what} another function or other arguments, and "
-            f"{consequence}. {_STORE_IT}. If this is another step, or another item of a loop, "
-            f"give it another name. {_OPT_OUT}"
+    def _report_shift(self, call: DurableCall) -> None:
+        if not call.series:
+            raise CheckpointMismatch(
+                f"checkpoint {call.name!r} was stored for another function or other arguments, and "
+                "its name repeats, so the items have changed. Put the item in the name, as in "
+                f'f"{call.given_name} {{item}}", or get the items and any random argument from a '
+                f"checkpoint. {_OPT_OUT}"
+            )
+        self._differences.doubt(
+            f"checkpoint {call.name!r} was stored for other arguments, and such calls are numbered "
+            "in their order",
+            f"Get the items and any random argument from a checkpoint. {_OPT_OUT}",
         )
 
     def warn_of_unreached(self) -> None:
         """Call this when the run has replayed all that it is going to."""
-        if names := [name for name in self._unreached if name in self._table.stored]:
+        is_news = not self._differences.has_warned
+        if is_news and (names := [name for name in self._unreached if name in self._table.stored]):
             more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
             self._context.warn(
                 f"the task has passed over the stored checkpoint "
@@ -257,7 +282,7 @@ class CodeChanges:
                 "flight. If a loop has lost an item, get its items from a checkpoint"
             )
         for given, call in list(self._inexact.items()):
-            if given not in self._told_apart and given not in self._different:
+            if is_news and given not in self._told_apart and given not in self._different:
                 self._context.warn(
                     f"checkpoint {call.name!r} was made with another date, time, float or object "
                     f"than in an earlier run, and counts as the same call. {_STORE_IT}. If it is "
@@ -282,16 +307,5 @@ def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
     return stored.call_hash not in (0, call.call_hash)
 
 
-def _shifted(call: DurableCall) -> CheckpointMismatch:
-    if call.series:
-        return CheckpointMismatch(
-            f"checkpoint {call.name!r} was stored for other arguments, and such calls are numbered "
-            "in their order. Keep that order while runs are in flight, and get the items and any "
-            f"random argument from a checkpoint. {_OPT_OUT}"
-        )
-    return CheckpointMismatch(
-        f"checkpoint {call.name!r} was stored for another function or other arguments, and its "
-        "name repeats, so the items have changed. Put the item in the name, as in "
-        f'f"{call.given_name} {{item}}", or get the items and any random argument from a '
-        f"checkpoint. {_OPT_OUT}"
-    )
+def _call_hash(stored: Checkpoint) -> int:
+    return stored.call_hash

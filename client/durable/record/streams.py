@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import Any, TypeAlias, TypeVar
 
 import msgspec
@@ -194,6 +194,13 @@ class StreamWriter:
             with self._lock:
                 for write in self._held.pop(current_branch(current_loop() is None), ()):
                     self._add_own(*write)
+
+    def release_all(self) -> None:
+        """Add the items that are held back, because the replay goes on despite its difference."""
+        with self._lock:
+            held, self._held = self._held, {}
+            for write in chain.from_iterable(held.values()):
+                self._add_own(*write)
 
     def _add_own(self, source: str, stream: str, items: list[bytes]) -> None:
         for packed in items:

@@ -6,10 +6,10 @@ The third item is None if other branches were running. The last says whether the
 the handler's own task or thread. Each run is listed until one such receive has its outcome.
 A branch may lag in a replay, so its runs are missed only once it has ended.
 
-A run is *newer* than a receive if it began after that was stored. It is refused before that
+A run is *newer* than a receive if it began after that was stored. It is a difference before that
 receive in the same branch. If the receive was stored with no other branch running (see `places`),
-it is also refused beside it. Otherwise an added run looks like a branch that was late, and causes a
-warning.
+it is also one beside it. Otherwise an added run looks like a branch that was late, and only causes
+a warning.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from typing import Any
 
-from timeball.client.durable.errors import CheckpointMismatch
 from timeball.client.durable.observed.branches import current_branch, family_of, is_alone, lineage
 from timeball.client.durable.observed.introspection import is_waiting_for
 from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, place_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
@@ -42,6 +42,8 @@ from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
 from timeball.client.runtime.running import IN_POOL
 from timeball.client.transport.scopes import current_loop
 
+_BESIDE = "without the agent {!r}, which this code runs beside it"
+
 
 @dataclass(slots=True)
 class _Run:
@@ -57,8 +59,11 @@ class _Run:
 class AgentRuns:
     """The runs of agents in one call of a handler, by the names of their scopes."""
 
-    def __init__(self, context: ExecutionContext, table: CheckpointTable) -> None:
+    def __init__(
+        self, context: ExecutionContext, table: CheckpointTable, differences: Differences
+    ) -> None:
         self._context = context
+        self._differences = differences
         self._table = table
         self._begun: set[str] = set()
         self._recent: dict[str, _Run] = {}
@@ -103,7 +108,7 @@ class AgentRuns:
         return waiting[-1] not in live and (is_main_behind or is_only)
 
     def _check_branch(self, name: str, run: _Run) -> None:
-        """Refuse a newer run in a branch that has outlasted a receive which was stored alone."""
+        """Report a newer run in a branch that has outlasted a receive which was stored alone."""
         if self._last_alone is None or UNCHECKED.get() or self._context.cleaning_up:
             return
         receive, tick = self._last_alone
@@ -111,7 +116,7 @@ class AgentRuns:
         is_beside = any(began < tick for began in ticks) and self._was_alone(receive, run)
         is_new = f"{name}/prompt" not in self._table.stored or self._is_newer(name, receive)
         if is_beside and is_new:
-            self._context.start_durable().fail(_beside(receive, name))
+            self._doubt(receive, _BESIDE.format(name))
 
     def finish(self, name: str) -> None:
         """Record that a run has its result. It then stands for the runs inside it."""
@@ -153,7 +158,7 @@ class AgentRuns:
             earlier_own, earlier_every, _ = self._facts.get(name, ([], None, False))
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:
-                    raise _mismatch(name, f"after the agent {key!r}, which this code has not run")
+                    self._doubt(name, f"after the agent {key!r}, which this code has not run")
             if place_of(self._table.stored[name]).is_alone or earlier_every is not None:
                 self._last_alone = name, next(TICKS)
             for key, run in self._recent.copy().items():
@@ -176,18 +181,26 @@ class AgentRuns:
     def _check_run(
         self, name: str, run: _Run, receive: str, branch: object, was_alone: bool
     ) -> None:
-        """Refuse a stored receive that a newer run precedes, or could be waiting for."""
+        """Report a stored receive that a newer run precedes, or could be waiting for."""
         if run.end_tick is not None:
             if was_alone or self._precedes(run, run.waiting, branch):
-                raise _mismatch(receive, f"before the agent {name!r}, which this code runs first")
+                self._doubt(receive, f"before the agent {name!r}, which this code runs first")
         elif not self._is_running(run) or run.branch is branch:
             return  # it has failed, or has lost a race
         elif was_alone:
-            raise _beside(receive, name)
-        self._context.warn(
-            f"the task began to wait for {receive!r} before the agent {name!r} began in another "
-            "branch. If a deploy has added that agent, the message is not about its result. "
-            f"{NAME_THE_SUBJECT}"
+            self._doubt(receive, _BESIDE.format(name))
+        if not self._differences.has_warned:
+            self._context.warn(
+                f"the task began to wait for {receive!r} before the agent {name!r} began in "
+                "another branch. If a deploy has added that agent, the message is not about its "
+                f"result. {NAME_THE_SUBJECT}"
+            )
+
+    def _doubt(self, receive: str, when: str) -> None:
+        self._differences.doubt(
+            f"the task began to wait for {receive!r} {when}, so the message may be about another "
+            "result",
+            "If it does not depend on that agent, put either inside `with run.unchecked():`",
         )
 
     def _is_running(self, run: _Run) -> bool:
@@ -256,15 +269,3 @@ def _live_in(prefix: str, task: asyncio.Task[Any]) -> set[asyncio.Task[Any]]:
 
 def _is_in(scope: Scope | None, prefix: str) -> bool:
     return (f"{scope.path}/" if scope else "").startswith(prefix)
-
-
-def _beside(receive: str, run: str) -> CheckpointMismatch:
-    return _mismatch(receive, f"without the agent {run!r}, which this code runs beside it")
-
-
-def _mismatch(receive: str, when: str) -> CheckpointMismatch:
-    return CheckpointMismatch(
-        f"the task began to wait for {receive!r} {when}, so the message may be about another "
-        "result. Keep the old code for runs in flight with run.patched or a pinned task. If the "
-        "message does not depend on that agent, put either inside `with run.unchecked():`"
-    )

@@ -20,10 +20,12 @@ class Jobs:
     def __init__(self, cluster):
         self.cluster = cluster
         self.job = None
+        self.options = {}
+        """The defaults of its task."""
 
     def start(self, function, **options):
         """Run an async or plain function until it ends or waits. Return its state."""
-        self.job = task(function, name="agent task", **options).enqueue()
+        self.job = task(function, name="agent task", **self.options | options).enqueue()
         self.cluster.run_due()
         return self.job.state()
 

@@ -4,7 +4,10 @@ import pytest
 
 from support.agents.jobs import Jobs
 from support.agents.model_server import OFFLINE, ModelServer
+from support.tasks.checkouts import checkout
 from timeball.testing import RecordingCluster
+
+__all__ = ["checkout"]
 
 
 @pytest.fixture(autouse=True)
@@ -25,3 +28,9 @@ def jobs(request):
     marker = request.node.get_closest_marker("timeball")
     with RecordingCluster(raise_errors=False, **(marker.kwargs if marker else {})) as cluster:
         yield Jobs(cluster)
+
+
+@pytest.fixture
+def strict_replay(jobs):
+    """Refuse every difference, for a test in which a variable stands for a deploy."""
+    jobs.options["strict_replay"] = True

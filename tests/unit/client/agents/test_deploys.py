@@ -4,8 +4,10 @@
 """
 
 import asyncio
+import functools
 import json
 import time
+from datetime import timedelta
 
 import msgspec
 import pytest
@@ -25,6 +27,7 @@ from timeball.client import (
 from timeball.client.agents import uses_durable_calls
 from timeball.client.messages import CheckpointWrite, Suspension
 
+pytestmark = pytest.mark.usefixtures("strict_replay")
 RECORDED = ROOT / "tests/compatibility/suspended-agents-0.16.0.json"
 WITH_SEAT = create_model("Flight", number=int, seat=str)
 STRICTER = create_model("Flight", number=(int, Field(gt=2)))
@@ -36,16 +39,66 @@ def find(city: str) -> str:
 
 
 ALONE = {"roles": []}
-DEPLOYS = {
-    "a changed prompt": (ALONE, {"prompt": "To Oslo."}, "another prompt"),
-    "changed instructions": (ALONE, {"instructions": "Find a train."}, "other instructions"),
-    "a changed output type": (ALONE, {"output": WITH_SEAT}, "is to a request with"),
-    "a renamed tool": (ALONE, {"tool": find}, "a tool that is gone"),
-    "an added agent": ({}, {"roles": ["Moderate.", "Translate.", "Summarise."]}, "other instr"),
-    "a removed agent": ({}, {"roles": ["Summarise."]}, "other instructions"),
-    "a replaced agent": ({**ALONE, "name": "a"}, {"name": "b"}, "'b' where it has run 'a'"),
-    "swapped agents": ({}, {"roles": ["Summarise.", "Translate."]}, "other instructions"),
+TRIPS = {
+    "prompts": """
+        ROLES = ["Translate.", "Summarise."]
+        PLANNER = "Find a flight."
+        UNUSED = "Find a hotel."
+    """,
+    "tasks": '''
+        import world
+        from pydantic import BaseModel
+        from timeball.client import current_execution, task
+
+        from . import prompts
+
+        class Flight(BaseModel):
+            number: int
+
+        def search(city: str) -> str:
+            """Search."""
+            world.effects.append("searched")
+            return city
+
+        @task
+        async def main():
+            run = current_execution()
+            for role in prompts.ROLES:
+                await world.agent(role)("Ciao.")
+            planner = world.agent(prompts.PLANNER, [search], Flight, name="a")
+            flight = await planner("To Rome.")
+            await run.receive("approval")
+            await run.checkpoint("buy", world.effects.append, f"bought {flight.number}")
+    ''',
 }
+APPROVAL = 'await run.receive("approval")'
+DEPLOYS = {
+    "a changed prompt": ("tasks", "To Rome.", "To Oslo.", "another prompt"),
+    "changed instructions": ("prompts", "a flight", "a train", "other instructions"),
+    "a changed output type": ("tasks", ": int", ": int; seat: str", "is to a request with"),
+    "a renamed tool": ("tasks", "@task", "search.__name__ = 'find'\n@task", "a tool that is gone"),
+    "an added agent": ("prompts", "[", '["Moderate.", ', "other instructions"),
+    "a removed agent": ("prompts", '"Translate.", ', "", "other instructions"),
+    "a replaced agent": ("tasks", '"a"', '"b"', "'b' where it has run 'a'"),
+    "swapped agents": ("prompts", '."]', '."][::-1]', "other instructions"),
+    "an added last agent": (
+        "tasks",
+        APPROVAL,
+        f'flight = await planner("Cheaper."); {APPROVAL}',
+        "where it has waited for 'approval'",
+    ),
+}
+
+
+def deployed(jobs, model, framework, checkout):
+    """Start the task of `TRIPS`, and return its effects."""
+    Travel(framework, model)  # its model gives the answers
+    checkout.world.agent = functools.partial(framework, model.url)
+    checkout.write(**TRIPS)
+    jobs.job = checkout.deploy().enqueue()
+    jobs.cluster.run_due()
+    assert jobs.job.state() == "suspended", jobs.cluster.errors
+    return checkout.world.effects
 
 
 def waiting(jobs, model, framework, **code):
@@ -66,16 +119,27 @@ def mismatch_after_approval(jobs, model, effects):
 
 @pytest.mark.parametrize("deploy", DEPLOYS)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_an_incompatible_deploy_fails_before_any_effect(jobs, model, framework, deploy):
-    old, new, reason = DEPLOYS[deploy]
-    travel = waiting(jobs, model, framework, **old)
-    rollback, approved = dict(vars(travel)), len(model.requests)
-    vars(travel).update(new)
-    error = mismatch_after_approval(jobs, model, travel.effects)
-    assert all(part in error for part in (reason, "frameworks.py:", "run.patched")), error
-    vars(travel).update(rollback)
+def test_an_incompatible_deploy_fails_until_its_rollback(jobs, model, checkout, framework, deploy):
+    *edit, reason = DEPLOYS[deploy]
+    effects, roll_back = deployed(jobs, model, framework, checkout), checkout.edit(*edit)
+    checkout.deploy()
+    error = mismatch_after_approval(jobs, model, effects)
+    assert all(x in error for x in (reason, ".py:", "code has changed", "run.patched")), error
+    jobs.cluster.advance(timedelta(seconds=3))
+    assert len(jobs.cluster.errors) > 1, "the retry is refused too"
+    roll_back()
+    checkout.deploy()
     jobs.cluster.run_until_idle()
-    assert travel.effects == ["searched", f"bought {approved}"]
+    assert (effects, len(model.requests)) == (["searched", "bought 4"], 4)
+
+
+def test_a_deploy_that_changes_no_question_keeps_the_approval(jobs, model, checkout):
+    effects = deployed(jobs, model, pydantic_ai, checkout)
+    checkout.edit("tasks", "bought", "booked")
+    checkout.deploy()
+    jobs.send("approval", None)
+    jobs.finish()
+    assert (effects, len(model.requests)) == (["searched", "booked 4"], 4)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +255,7 @@ def test_a_dead_letter_can_be_replayed_from_inside_a_run_that_had_ended(jobs, mo
 
 def suspended_by_0_16(jobs, model, framework):
     travel, client = Travel(framework, model), current_sync_client()
-    jobs.job = task(travel.task(), name="book").enqueue()
+    jobs.job = task(travel.task(), name="book", **jobs.options).enqueue()
     [held] = client.claim(worker="0.16.0").executions
     hold = {"execution_id": held.execution_id, "token": held.token}
     writes = json.loads(RECORDED.read_text("utf-8"))[framework.__name__]

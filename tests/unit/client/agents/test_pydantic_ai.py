@@ -511,11 +511,8 @@ def test_runs_at_once_and_in_turn_each_keep_their_answers_and_ids(jobs, model):
     assert len({run_id for _, run_id in seen[0]}) == len(model.requests) == 4
 
 
-@pytest.mark.parametrize(
-    ("later", "state"),
-    [(["2030-01-02", "2030-02-01"], "succeeded"), (["2030-01-01", "2030-02-02"], "retry")],
-)
-def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later, state):
+@pytest.mark.parametrize("later", [["2030-01-02", "2030-02-01"], ["2030-01-01", "2030-02-02"]])
+def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later):
     model.script += [echo] * 2
     agent, prompts = agent_of(model), ["2030-01-01", "2030-02-01"]
 
@@ -526,8 +523,8 @@ def test_a_replay_with_other_prompts_does_not_pass_silently(jobs, model, later, 
 
     jobs.start(ask)
     prompts[:] = later
-    assert jobs.send("go", None) == state
-    assert "has another input" in str(jobs.cluster.errors or jobs.execution().warnings)
+    assert jobs.send("go", None) == "succeeded"
+    assert "has another input" in str(jobs.execution().warnings)
 
 
 def test_the_tools_of_an_own_toolset_class_are_checkpoints(jobs, model, effects):

@@ -68,8 +68,8 @@ class Program:
 
         body = self.body
         if self._form in ("plain", "pool"):
-            body = task(name="plain", retry=RETRY)(lambda: self.plain())
-        async with started(body, deliver) as execution:
+            body = task(name="plain", retry=RETRY, strict_replay=True)(lambda: self.plain())
+        async with started(body, deliver, strict_replay=True) as execution:
             for _ in range(approvals):
                 await execution.send("approval")
             await asyncio.sleep(60)
@@ -132,7 +132,7 @@ async def test_a_step_that_stays_before_a_receive_does_not_hide_a_replaced_one()
         await Program(["draft a", "notify", "?"]).deploy(["draft b", "notify", "?"], 0)
 
 
-async def test_one_name_on_two_lines_causes_a_warning():
+async def test_one_name_on_two_lines_causes_no_warning():
     async def body(run):
         await run.receive("approval")
         await run.receive("approval")
@@ -140,8 +140,9 @@ async def test_one_name_on_two_lines_causes_a_warning():
     async with started(body) as execution:
         await execution.send("approval")
         await asyncio.sleep(60)
-        (warning,) = (await execution.view()).warnings
-        assert "subject in the message's name" in warning
+        await execution.send("approval")
+        await execution.result()
+        assert not (await execution.view()).warnings
 
 
 @pytest.mark.parametrize("cause", ["snooze", "error"])
@@ -239,7 +240,7 @@ async def test_a_receive_on_another_line_does_not_get_the_message_of_a_removed_o
         return await run.receive("answer")
 
     is_deployed = False
-    async with started(body) as execution:
+    async with started(body, strict_replay=True) as execution:
         await execution.send("answer", "name")
         await asyncio.sleep(60)
         is_deployed = True

@@ -1,0 +1,167 @@
+"""Decides whether a replay that differs from the stored calls is refused, or goes on.
+
+    the difference                                       result
+    a proven fault, such as swapped answers              refused
+    any other, and the task's code has changed           refused, so that a rollback cures it
+    any other, and the task has `strict_replay`          refused
+    any other                                            it goes on, with one warning
+
+With the same code, the cause is live data such as the date, and no rollback would bring that back.
+A run without a digest, as from an earlier release, goes on for the same reason.
+
+    $code-…    the digest of the task's code; the latest counts
+
+New code stores its digest only once it has replayed the stored calls. Otherwise the retry of a
+refused attempt would take that code for the run's own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import NoReturn
+
+from timeball.client.definitions.code_digest import LoadedCode
+from timeball.client.durable.errors import CheckpointMismatch
+from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.decision import Decision
+from timeball.client.durable.record.table import CheckpointTable
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable_methods import STRICT_NOTE
+from timeball.client.messages import Checkpoint
+from timeball.client.messages.internal_records import CODE, is_internal
+
+_GOES_ON = "The replay goes on with what is stored"
+
+
+class Differences:
+    """Judges one call of a handler. `made` and `unfinished` have the names of its calls."""
+
+    def __init__(
+        self,
+        context: ExecutionContext,
+        table: CheckpointTable,
+        decision: Decision,
+        made: Collection[str],
+        unfinished: Collection[str],
+    ) -> None:
+        self.needs_digest = False
+        """Whether the run makes calls that only their position identifies."""
+        self.has_warned = False
+        """Whether a difference was tolerated. Its consequences then need no warnings."""
+        self._context, self._table, self._decision = context, table, decision
+        self._made, self._unfinished = made, unfinished
+        digests = [each.value for name, each in table.stored.items() if name.startswith(CODE)]
+        self._stored_digest: str = digests[-1] if digests else ""
+        self._ahead = [name for name in table.stored if not is_internal(name)]
+        """The stored calls. Those that are made leave from the end."""
+        self._latest = self._ahead[-1] if self._ahead else ""
+        self._has_recorded = False
+        self._questions: dict[object, set[Hashable]] = {}
+        self._in_place: set[Hashable] = set()
+        self._displaced: dict[Hashable, str] = {}
+        """The stored questions in whose place the replay has asked others, with that difference."""
+        self._moved: dict[Hashable, str] = {}
+        """The stored questions that the replay has so far asked only in another place."""
+
+    # --- the rule ----------------------------------------------------------------------------
+
+    def doubt(self, what: str, remedy: str) -> None:
+        """Refuse a difference that may come from a deploy or from live data, or warn of it."""
+        if self.has_other_code:
+            self.refuse(f"{what}. The task's code has changed", remedy)
+        if self._is_strict():
+            self.refuse(what, remedy)
+        self.warn(what, remedy)
+
+    def refuse(self, what: str, remedy: str = "") -> NoReturn:
+        """Fail the attempt, also if the task or a framework catches the error."""
+        advice = (
+            "If a deploy has caused this, roll it back, or keep the old code for runs in flight "
+            "with run.patched or a pinned task"
+        )
+        self._decision.fail(CheckpointMismatch(". ".join(filter(None, (what, advice, remedy)))))
+
+    def warn(self, what: str, remedy: str) -> None:
+        """Warn of a difference. If later ones will be tolerated, this stands for them all."""
+        if self.has_other_code or self._is_strict():
+            self._context.warn(f"{what}. {remedy}")
+            return
+        delivered = self._context.delivery.durable
+        if not (self.has_warned or (delivered and any(_GOES_ON in x for x in delivered.warnings))):
+            self._context.warn(f"{what}. {_GOES_ON}. {remedy}")
+        self.has_warned = True
+
+    @property
+    def has_other_code(self) -> bool:
+        """Whether the task's code is known to differ from that which has stored the calls."""
+        return bool(self._stored_digest) and self._code().digest not in ("", self._stored_digest)
+
+    @property
+    def is_lenient(self) -> bool:
+        """Whether the code is known to be the same, and differences are tolerated."""
+        is_same = bool(self._stored_digest) and self._code().digest == self._stored_digest
+        return is_same and not self._is_strict()
+
+    def _is_strict(self) -> bool:
+        return STRICT_NOTE in self._context.notes or self._code().is_strict
+
+    def _code(self) -> LoadedCode:
+        call = self._context.task_call
+        return (call and call[0].code) or LoadedCode(self._context.handler)
+
+    def note_new(self, calls: Sequence[DurableCall], is_only: Callable[[], bool]) -> None:
+        """Call this before calls that are not stored. `is_only` says that no other branch runs."""
+        self.check_moved()
+        if self._has_recorded:
+            return
+        self.needs_digest |= any(
+            x.series or (x.kind == "receive" and not is_internal(x.name)) for x in calls
+        )
+        if self._has_caught_up(is_only) if self._stored_digest else self.needs_digest:
+            self._has_recorded = bool(digest := self._code().digest)
+            if digest not in ("", self._stored_digest):
+                self._table.add_value_fact(f"{CODE}{self._context.token}", digest)
+
+    def _has_caught_up(self, is_only: Callable[[], bool]) -> bool:
+        """A call that the only branch has passed over will not be made any more."""
+        while self._ahead and self._ahead[-1] in self._made:
+            self._ahead.pop()
+        if self._ahead:
+            return self._latest in self._made and is_only()
+        in_flight = filter(None, map(self._table.stored.get, list(self._unfinished)))
+        return not any(each.kind == "value" for each in in_flight)
+
+    # --- swapped answers ---------------------------------------------------------------------
+
+    def compare(
+        self,
+        asked: Hashable,
+        stored: Hashable | None,
+        question_of: Callable[[Checkpoint], Hashable | None],
+        what: str = "",
+    ) -> None:
+        """Refuse a question that has moved to the place of another. A new place has no `stored`.
+
+        A place that asks the question of a later one proves nothing yet. If a daily loop has the
+        date in its prompt, a replay asks the latest question in every place, including its own.
+        """
+        if asked == stored:
+            self._in_place.add(asked)
+            self._moved.pop(asked, None)
+        elif asked in self._displaced and asked not in self._in_place:
+            self._refuse_swap(self._displaced[asked])
+        elif stored is not None:
+            self._displaced[stored] = what
+            if question_of not in self._questions:
+                self._questions[question_of] = set(map(question_of, [*self._table.stored.values()]))
+            if asked in self._questions[question_of] and asked not in self._in_place:
+                self._moved[asked] = ": ".join(filter(None, (self._decision.user_line(), what)))
+
+    def check_moved(self) -> None:
+        """Call this before a new effect, by which a replay has made its stored calls."""
+        for what in list(self._moved.values()):
+            self._refuse_swap(what)
+
+    def _refuse_swap(self, what: str) -> NoReturn:
+        remedy = "Get a loop's items, and their order, from a checkpoint"
+        self.refuse(f"{what}, so one call has got the stored answer of another", remedy)

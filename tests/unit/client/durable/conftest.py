@@ -1,0 +1,5 @@
+"""Provides `checkout`."""
+
+from support.tasks.checkouts import checkout
+
+__all__ = ["checkout"]
