@@ -25,6 +25,7 @@ from timeball.client.agents.langgraph_numbers import CallNumbers, numbers_outsid
 from timeball.client.agents.langgraph_replays import NodeRun
 from timeball.client.agents.langgraph_values import ResultCodec, leaves, tokens_of
 from timeball.client.agents.named_limits import ModelLimits
+from timeball.client.agents.openai_streams import accept_done
 from timeball.client.agents.questions import ModelCall, Question, signature, tool_call
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers import service_errors
@@ -238,6 +239,8 @@ def _for_streams(model: BaseChatModel, limits: ModelLimits) -> BaseChatModel:
     """Turn on what `ChatOpenAI` does by default only at OpenAI's own URL."""
     if not any(each.__name__ == "BaseChatOpenAI" for each in type(model).__mro__):
         return model
+    for client in "root_client", "root_async_client":
+        accept_done(getattr(model, client, None))
     switches = ["require_finish_signal", *(["stream_usage"] if limits.counts_tokens else [])]
     return model.model_copy(update={x: True for x in switches if getattr(model, x, False) is None})
 

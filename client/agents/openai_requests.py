@@ -8,6 +8,7 @@ from typing import Any
 
 import agents
 
+from timeball.client.agents.openai_streams import finish_at_done
 from timeball.client.agents.questions import Question, signature, tool_call
 
 PARAMETERS = (
@@ -67,7 +68,11 @@ def with_whole_streams(model: Any) -> Any:
 
     async def fetch_checked(*args: Any, **kwargs: Any) -> Any:
         fetched = await fetch(*args, **kwargs)
-        return (fetched[0], _CheckedStream(fetched[1])) if isinstance(fetched, tuple) else fetched
+        if not isinstance(fetched, tuple):
+            return fetched
+        if (response := getattr(fetched[1], "response", None)) is not None:
+            finish_at_done(response)
+        return fetched[0], _CheckedStream(fetched[1])
 
     strict = copy.copy(model)
     vars(strict)["_fetch_response"] = fetch_checked

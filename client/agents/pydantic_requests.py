@@ -12,6 +12,7 @@ from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.wrapper import WrapperModel
 
+from timeball.client.agents.openai_streams import accept_done
 from timeball.client.agents.questions import Question, signature, tool_call
 
 
@@ -92,7 +93,8 @@ def _strict(model: Model) -> Model:
         changes = {
             "profile": {"openai_chat_streaming_requires_finish_reason": True, **model.profile}
         }
-        is_changed = _is_a(model, "OpenAIChatModel")
+        if is_changed := _is_a(model, "OpenAIChatModel"):
+            accept_done(getattr(model, "client", None))
     if not is_changed:
         return model
     strict = object.__new__(type(model))

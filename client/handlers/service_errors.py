@@ -30,12 +30,14 @@ _STATUS_OF_CODE = {
     "rate_limit_exceeded": 429,
     "rate_limit_error": 429,
     "throttlingexception": 429,
+    "modelratelimiterror": 429,
     "context_length_exceeded": 400,
     "invalid_prompt": 400,
     "invalid_request_error": 400,
     "validationexception": 400,
 }
-"""The codes of OpenAI, Anthropic and Bedrock for an error inside a stream, whose status is 200."""
+"""The codes of OpenAI, Anthropic and Bedrock for an error inside a stream, whose status is 200.
+Also the name of LangChain's class for a rate limit, which need not have a status."""
 _MAX_CAUSES = 5
 
 
@@ -108,7 +110,8 @@ def _response_of(error: BaseException) -> tuple[int | None, dict[str, str]]:
     if (response := _http_response_of(error))[0] is not None:
         return response
     # The frameworks keep the code of an error in a stream only in their own error's text.
-    text = " ".join(f"{getattr(each, 'code', '')} {each}" for each in _with_causes(error))
+    causes = _with_causes(error)
+    text = " ".join(f"{getattr(x, 'code', '')} {x} {type(x).__mro__}" for x in causes)
     words = set(re.findall(r"\w+", text.lower()))
     return next((status for code, status in _STATUS_OF_CODE.items() if code in words), None), {}
 

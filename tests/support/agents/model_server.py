@@ -43,6 +43,8 @@ class Say:
     """It is streamed halfway, and then the connection is cut."""
     ends_early: bool = False
     """It is streamed halfway, and then the response ends without an error."""
+    has_finish_reason: bool = True
+    """Without one, only `[DONE]` shows that a stream is whole."""
 
 
 @dataclass
@@ -155,7 +157,8 @@ class _Handler(BaseHTTPRequestHandler):
         if is_whole:
             for call in calls:
                 send([{"index": 0, "delta": {"role": "assistant", "tool_calls": [call]}}])
-            send([{**end, "delta": {}}])
+            if answer.has_finish_reason:
+                send([{**end, "delta": {}}])
             send([], usage=usage)
             self.send_chunk("data: [DONE]\n\n", "")
 

@@ -4,10 +4,12 @@ from datetime import timedelta
 
 import pytest
 from botocore.exceptions import ClientError, EventStreamError
+from langchain_core.exceptions import ModelRateLimitError
 from langchain_core.language_models import GenericFakeChatModel
 
+from support.agents import langgraph_shop
 from support.agents.frameworks import FRAMEWORKS, openai_agents
-from support.agents.model_server import FailInStream, Say
+from support.agents.model_server import Call, FailInStream, Say
 from timeball.client import Limit, RateLimit, current_sync_client
 from timeball.client.agents.langgraph import create_agent
 
@@ -27,6 +29,28 @@ def test_a_stream_that_ends_early_is_retried(jobs, model, framework, responses):
     model.script += [Say("Do not pay.", ends_early=True), Say("Do not pay.", exact=True)]
     ask = framework(model.url, responses=responses, stream="tokens")
     assert jobs.run(ask) == jobs.text() == "Do not pay."
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_stream_that_ends_with_done_needs_no_finish_reason(jobs, model, framework):
+    def look_up() -> str:
+        """Look."""
+        return "found"
+
+    model.script += [Say("", [Call("look_up")], exact=True, has_finish_reason=False)]
+    model.script += [Say("Do not pay.", exact=True, has_finish_reason=False)]
+    ask = framework(model.url, tools=[look_up], stream="tokens")
+    assert jobs.run(ask) == jobs.text() == "Do not pay."
+    assert (len(model.requests), model.tool_results()) == (2, ["found"])
+
+
+def test_a_stream_that_ends_with_done_needs_no_finish_reason_in_a_plain_task(jobs, model):
+    def ask():
+        agent = create_agent(langgraph_shop.model_at(model.url), stream="tokens")
+        return agent.invoke({"messages": ["Pay?"]})["messages"][-1].content
+
+    model.script += [Say("Do not pay.", exact=True, has_finish_reason=False)]
+    assert jobs.run(ask) == "Do not pay."
 
 
 def test_a_provider_without_finish_reasons_can_be_allowed(jobs, model):
@@ -72,6 +96,7 @@ def bedrock(code, status):
         (gemini(400), FINAL),
         (gemini(429), HELD),
         (gemini(503), RETRIED),
+        (type("GoogleRateLimitError", (ModelRateLimitError,), {})("Slow down."), HELD),
         (bedrock("ValidationException", 400), FINAL),
         (bedrock("ThrottlingException", 429), HELD),
         (bedrock("ModelErrorException", 424), RETRIED),
