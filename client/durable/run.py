@@ -254,6 +254,10 @@ class DurableRun:
         self._call_runner.errors.used_keys.add(name)
         return self._table.key_of(name)
 
+    def key_for(self, name: str) -> str:
+        """Return the key of a name that the task has chosen."""
+        return self._table.key_of(self.scopes.qualify(checked_name(name)))
+
     def restart(self, value: Any, value_type: Any) -> NoReturn:
         """Suspend, to run again in a new generation."""
         self.refuse_in_checkpoint("restart")

@@ -57,6 +57,18 @@ class Binding:
             and not (self._name.endswith("<lambda>") and self.has_other_variables(other))
         )
 
+    def may_be_same_call(self, other: Binding) -> bool:
+        """Whether both differ only where a retry may pass its timeout or its number.
+
+        That is in what a lambda or a partial binds, or in keywords beside equal arguments.
+        """
+        (args, kwargs), (other_args, other_kwargs) = self._given, other._given
+        return (
+            (self._name, self._code) == (other._name, other._code)
+            and _is_equal(args or kwargs, other_args or other_kwargs)
+            and _are_alike(self._owner, other._owner)
+        )
+
     def has_other_variables(self, other: Binding) -> bool:
         """Whether a function has been defined again, with other values in its closure."""
         is_one_def = self._function == other._function and not self._name.endswith("<lambda>")

@@ -20,7 +20,7 @@ from typing import Any
 
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.durable.observed.branches import is_ordered
-from timeball.client.durable.record.calls import DurableCall
+from timeball.client.durable.record.calls import DurableCall, ValueCall
 from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
@@ -75,6 +75,8 @@ class _Use:
     tick: int = 0
     unfinished: DurableCall | None = None
     """The latest call of this name that ended without an outcome."""
+    unfinished_count: int = 0
+    """The `count` when it ended."""
 
 
 class UsedNames:
@@ -100,6 +102,8 @@ class UsedNames:
             if not has_stored_end(use.unfinished.name):
                 raise _repeated(use.unfinished)
             call.repeats, use.unfinished = use.unfinished.repeats or use.unfinished.name, None
+        elif use.unfinished_count == use.count:
+            call.follows_failed = use.unfinished
         use.branch, use.tick = branch, next(TICKS)
         use.count += 1
         # A name that looks numbered always gets a number, so that it cannot equal another's repeat.
@@ -108,7 +112,7 @@ class UsedNames:
     def note_unfinished(self, call: DurableCall) -> None:
         """Record that a call has raised, or was cancelled, before it had an outcome."""
         if (use := self._uses.get(call.scoped_name)) is not None:
-            use.unfinished = call
+            use.unfinished, use.unfinished_count = call, use.count
 
 
 def _repeated(call: DurableCall) -> Exception:
@@ -170,6 +174,7 @@ class CodeChanges:
             differs = is_exact is None
         self._note_exact(call, inputs, is_exact)
         if call.name not in table:
+            self._warn_of_new_key(call)
             self._note_canonical(call, inputs)
             # Each fact costs a write, so those of a long loop share one.
             if len(self._exact) <= _PROMPT_EXACT or len(self._unstored_exact) >= _EXACT_PER_VALUE:
@@ -186,6 +191,20 @@ class CodeChanges:
             self._note_repeat(call)
             if differs:
                 self._report(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _warn_of_new_key(self, call: DurableCall) -> None:
+        """A retry with another timeout looks the same as the next item of a loop."""
+        failed = call.follows_failed
+        if not (isinstance(call, ValueCall) and isinstance(failed, ValueCall)):
+            return
+        has_used_key = tried_marker(failed.name) in self._table.stored
+        if has_used_key and call.binding.may_be_same_call(failed.binding):
+            self._context.warn(
+                f"checkpoint {call.given_name!r} has raised, and is called again with other values "
+                "and a new checkpoint_key. If that is a retry, its effect may happen twice: use "
+                f"run.key_for({call.given_name!r}) as the key. If it is for another item, put the "
+                "item in the name"
+            )
 
     def _compare_forms(
         self, call: DurableCall, inputs: Sequence[Any], earlier: Checkpoint
