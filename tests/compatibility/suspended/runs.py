@@ -25,7 +25,7 @@ from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import RecordingCluster
 
 HERE = Path(__file__).parent
-COMMITS = {"0.16.0": "f7028c4b", "0.19.4": "a76fe51a"}
+RELEASES = "0.16.0", "0.19.4"
 WORLD = SimpleNamespace(day=4, url="", effects=[])
 """What the samples read and change. Live data changes when `day` does."""
 
@@ -93,9 +93,11 @@ def suspend(name):
             job.send_message("approval")
         cluster.run_due()
         assert job.state() == "suspended"
-        listed = msgspec.to_builtins([*current_sync_client().checkpoints(job.execution_id)])
-    fields = "name", "kind", "status", "call_hash", "message", "value"
-    return [{field: each[field] for field in fields if field in each} for each in listed]
+        job.send_message("approval")  # only a delivery shows the hashes of the calls
+        [held] = current_sync_client().claim(worker="recorder").executions
+    fields = "name", "kind", "call_hash", "message", "value"
+    listed = msgspec.to_builtins(held.durable.checkpoints)
+    return [{field: x[field] for field in fields if x.get(field) not in (None, "")} for x in listed]
 
 
 def resume(name, checkpoints, day):
@@ -105,13 +107,12 @@ def resume(name, checkpoints, day):
         job, client = task(SAMPLES[name], name=name).enqueue(), current_sync_client()
         [held] = client.claim(worker="another release").executions
         hold = {"execution_id": held.execution_id, "token": held.token}
+        *answered, waiting = (each["name"] for each in checkpoints if each["kind"] == "receive")
+        for _ in answered:
+            job.send_message("approval")
         for each in checkpoints:
-            if each["kind"] == "receive" and each["status"] == "done":
-                job.send_message(each["message"])
-            fields = {key: value for key, value in each.items() if key != "status" and value != ""}
-            client.write_checkpoints([msgspec.convert(fields | hold, CheckpointWrite)])
-        waiting_for = [each["name"] for each in checkpoints if each["status"] == "pending"]
-        client.suspend([Suspension(**hold, waiting_for=waiting_for)])
+            client.write_checkpoints([msgspec.convert(each | hold, CheckpointWrite)])
+        client.suspend([Suspension(**hold, waiting_for=[waiting])])
         job.send_message("approval")
         cluster.run_due()
         assert (job.state(), WORLD.effects, model.requests) == ("succeeded", ["finished"], [])
@@ -120,7 +121,7 @@ def resume(name, checkpoints, day):
 
 def _run_in(release, *arguments):
     with tempfile.TemporaryDirectory() as directory:
-        code = release and extract(COMMITS[release], Path(directory))
+        code = release and extract(release, Path(directory))
         command = [*python(code), "-m", "compatibility.suspended.runs", *arguments]
         subprocess.run(command, check=True, env=os.environ | OFFLINE)
 
@@ -133,7 +134,7 @@ def main(*arguments):
         case ["downgrade"]:
             with tempfile.NamedTemporaryFile() as file:
                 _run_in(None, "suspend", file.name)
-                for release in COMMITS:
+                for release in RELEASES:
                     _run_in(release, "resume", file.name)
                     print(f"{release} has resumed {len(SAMPLES)} runs of this checkout")
         case ["suspend", path]:

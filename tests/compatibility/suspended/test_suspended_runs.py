@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from compatibility.suspended.runs import COMMITS, HERE, SAMPLES, resume
+from compatibility.suspended.runs import HERE, RELEASES, SAMPLES, resume
 from support.agents.model_server import OFFLINE
 
 
 @pytest.mark.parametrize("day", [4, 5], ids=["same day", "next day"])
 @pytest.mark.parametrize("name", SAMPLES)
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_suspended_run_finishes_and_repeats_no_call(monkeypatch, release, name, day):
     for variable, value in OFFLINE.items():
         monkeypatch.setenv(variable, value)
