@@ -1,11 +1,11 @@
-# Every target needs only python3 and make, and `check`, `wheel` and `core` a C compiler too.
-# `lint`, `types`, `format`, `test` and `check` need Node.js and npm, for the web UI.
-# The tests install everything else that they need: see `setup`.
+# `demo`, `bench` and `test` need only python3 and make. docs/internals/testing.md describes the
+# three commands that run tests: `make test`, `.ci/run` and `make release-check`.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 # Environment variables, because options do not reach the environment that builds a package.
-PINNED := PIP_CONSTRAINT=$(CURDIR)/constraints.txt PIP_BUILD_CONSTRAINT=$(CURDIR)/constraints.txt
+# The path is relative, because pip splits these values at spaces.
+PINNED := PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt
 INSTALL := -m pip install --quiet --use-pep517 --disable-pip-version-check
 # Installs the requirements $(2) for the Python $(1). uv takes a fifth of pip's time, but does not
 # read pip's settings, such as a mirror.
@@ -13,6 +13,7 @@ install_fast = export TIMEBALL_COMPILE=0; \
 	$(BIN)/uv pip install --quiet --python $(1) -c constraints.txt -b constraints.txt $(2) \
 	|| $(PINNED) $(BIN)/python -m pip --python $(1) install --quiet --use-pep517 --no-compile $(2)
 SERVER := $(VENV)/.installed-server
+TEST_TOOLS := $(VENV)/.installed-test
 TOOLS := $(VENV)/.installed
 BENCH_TOOLS := $(VENV)/.installed-bench
 # What is installed to build the core. `bench` replaces it with less.
@@ -27,8 +28,8 @@ SCRIPT := PYTHONPATH=tests $(BIN)/python
 unexport PYTHONDONTWRITEBYTECODE
 
 # TIMEBALL_COMPILE=1 runs a target on the compiled core (docs/decisions/0022), 0 on the interpreted
-# one. If it is not set, `demo`, `test` and `test-fast` run interpreted, and the targets that
-# measure or run for minutes are compiled if there is a C compiler.
+# one. If it is not set, `demo` and what `.ci/run` calls run interpreted, and the targets
+# that measure or run for minutes are compiled if there is a C compiler.
 EVERYDAY_CORE := core-$(or $(TIMEBALL_COMPILE),0)
 FAST_CORE := core-$(or $(TIMEBALL_COMPILE),$(if $(shell command -v $(firstword $(CC))),1,0))
 COMPILED_STAMP := $(VENV)/.compiled
@@ -40,11 +41,11 @@ PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
 # Real processes wait much of the time, and the tests of a file often share a cluster.
 BY_FILE := --dist loadfile --no-loadscope-reorder --numprocesses
-# The tests of the compiled modules. CI runs the quick ones on both cores.
-CORE_TESTS := tests/unit/wheel tests/compatibility/golden tests/properties/test_state_fuzz.py \
+# The tests of the compiled modules. They run on both cores.
+CORE_TESTS := tests/unit/wheel tests/compatibility/golden tests/project/test_core_build.py \
+	$(addprefix tests/properties/test_,core_interpreted.py state_fuzz.py) tests/simulation/test_simulation_seeds.py \
 	$(addprefix tests/unit/cluster/,api archive dispatch http runtime state workflows) \
 	$(addprefix tests/unit/client/,worker tasks) tests/raft/test_raft_commit.py
-WITH_THIS_CORE := $(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
 # Makes targets side by side: most of them use one CPU, or wait for a download.
 TOGETHER := --no-print-directory --keep-going --jobs=3
 IN_TURN := --no-print-directory --keep-going --jobs=1
@@ -53,11 +54,10 @@ IN_TURN := --no-print-directory --keep-going --jobs=1
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo bench wheel core core-0 core-1 check precheck lint types layers docs format \
-	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
-	test-background test-stalls test-fast test-lowest test-oldest fuzz simulate chaos timetables mutants \
-	cost record-cost test-cost valgrind \
-	setup promtool chromium system-packages programs node_modules screenshot test-upgrade record-release pins clean
+.PHONY: demo bench wheel core core-0 core-1 test check static test-ci release-check test-long \
+	test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest lint types layers docs \
+	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
+	system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -84,51 +84,45 @@ endif
 # Compiles the core in this checkout, so that .venv/bin/timeball runs it.
 core: core-1
 
-# For every change. It compiles nothing. tests/support/phases.py says which test is in which phase.
-test:
-	$(MAKE) $(TOGETHER) $(TOOLS) $(NODE_TOOLS) chromium promtool
-	$(MAKE) $(IN_TURN) test-js test-virtual test-smoke
+# The quick tests, or those of them in TESTS. tests/support/selection.py has the tier of each test.
+test: $(TEST_TOOLS) $(EVERYDAY_CORE)
+	@$(PYTEST) $(PARALLEL) --tier quick $(TESTS); status=$$?; \
+	echo; echo "These were the quick tests. Left out:"; \
+	echo "  lint, types, docs, slower tests, agents, the simulator, real workers, a browser:  .ci/run"; \
+	echo "  the longest tests, the compiled core, mutants, chaos, upgrades, other Pythons:    make release-check"; \
+	exit $$status
 
-test-js: $(NODE_TOOLS)
+check:
+	.ci/run
+
+# What `.ci/run` adds to `lint` and `test`.
+static:
+	$(MAKE) $(TOGETHER) chromium types layers docs
+
+test-ci: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 	node --test tests/ui/*.test.js
+	$(PYTEST) $(PARALLEL) --above quick --tier ci --phase virtual
+	$(PYTEST) $(BY_FILE) 3 --above quick --tier ci --phase realtime
 
-test-virtual: promtool $(TOOLS) $(EVERYDAY_CORE)
-	$(PYTEST) $(PARALLEL) --phase virtual
+# Each part can run alone. The seeds are new each time, and a failing one is printed.
+release-check:
+	$(MAKE) $(IN_TURN) check test-long test-oldest test-newest mutants test-upgrade \
+		test-compiled cost chaos simulate FIRST=$$(date +%s)
 
-test-smoke: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
-	$(PYTEST) $(BY_FILE) 3 --phase smoke
+test-long: setup $(EVERYDAY_CORE)
+	$(PYTEST) $(PARALLEL) --above ci --phase virtual
 
-# The phases that `test` leaves out.
-test-rest: setup $(FAST_CORE)
-	$(MAKE) $(TOGETHER) test-foreground test-background $(if $(filter core-1,$(FAST_CORE)),test-cost)
-
-test-foreground:
-	$(MAKE) $(IN_TURN) test-core test-realtime test-load
-
-test-core: $(TOOLS) $(FAST_CORE)
-	$(PYTEST) $(PARALLEL) --phase virtual -m "not slow" $(CORE_TESTS)
-
-test-realtime: setup $(FAST_CORE)
+test-compiled: setup core-1
+	$(PYTEST) $(PARALLEL) --phase virtual $(CORE_TESTS)
 	$(PYTEST) $(BY_FILE) 3 --phase realtime
-
-test-load: setup $(FAST_CORE)
 	$(PYTEST) $(BY_FILE) 2 --phase load
 
-# A test may get no CPU time until `test-foreground` has ended, so its timeout must outlast that.
-test-background: $(TOOLS) $(FAST_CORE)
-	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --phase background --timeout=5400 $(WITH_THIS_CORE)
-
-test-cost: setup core-1
-	$(SCRIPT) tests/project/when_idle.py $(BIN)/python tests/cost/budget.py
-
-# The phases with real processes, all of which are stopped for a second about every STALL_EVERY seconds.
+# The tests with real processes, all of which are stopped for a second about every STALL_EVERY seconds.
 STALL_EVERY ?= 60
+WITH_STALLS = $(BIN)/python tests/project/with_stalls.py --every $(STALL_EVERY)
 test-stalls: setup $(FAST_CORE)
-	$(BIN)/python tests/project/with_stalls.py --every $(STALL_EVERY) \
-		$(MAKE) $(IN_TURN) test-smoke test-realtime test-load TIMEBALL_COMPILE=$(FAST_CORE:core-%=%)
-
-test-fast: $(TOOLS) $(EVERYDAY_CORE)
-	$(PYTEST) $(PARALLEL) -m "not slow" $(TESTS)
+	$(WITH_STALLS) $(PYTEST) $(BY_FILE) 3 --phase realtime
+	$(WITH_STALLS) $(PYTEST) $(BY_FILE) 2 --phase load
 
 # The property tests with new random examples. Elsewhere they repeat the same ones.
 fuzz: $(TOOLS) $(FAST_CORE)
@@ -139,61 +133,50 @@ setup: $(TOOLS) $(NODE_TOOLS) programs
 
 # One program, or all that the system lacks. Only these targets need root or sudo.
 chromium valgrind:
-	$(PYTHON) tests/project/system_packages.py $@
+	"$(PYTHON)" tests/project/system_packages.py $@
 
 system-packages:
-	$(PYTHON) tests/project/system_packages.py
+	"$(PYTHON)" tests/project/system_packages.py
 
 # External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
 # After the system's packages, because one apt-get may clean up the downloads of another.
-# Installed first, so that the download does not count against a test's time limit.
-promtool:
-	$(PYTHON) tests/support/programs.py promtool
-
 programs: | $(BIN)/python system-packages
 	$(BIN)/python tests/support/programs.py
 
-# The quick tests against the lowest version of each dependency that pyproject.toml allows.
+# CI's tests in virtual time, against the lowest version of each dependency that pyproject.toml allows.
 test-lowest: core-0
 	rm -rf build/lowest
-	$(PYTHON) -m venv build/lowest
-	$(PYTHON) tests/project/lowest_versions.py > build/lowest/constraints.txt
+	"$(PYTHON)" -m venv build/lowest
+	"$(PYTHON)" tests/project/lowest_versions.py > build/lowest/constraints.txt
 	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
-	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) -m "not slow"
+	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) --tier ci --phase virtual
 
-# Tests of the client and the node on the oldest supported Python, which micromamba installs.
-# Without micromamba, put python3.11 on PATH or set OLDEST_PYTHON to its path.
-OLDEST_PYTHON ?= $$($(PYTHON) tests/support/programs.py python3.11)
-OLDEST := build/oldest
-OLDEST_CLIENT_TESTS := api durable tasks workflows \
+# Tests of the client and the node on the oldest and the newest supported Python, which micromamba
+# installs. Without micromamba, put them on PATH, or set OLDEST_PYTHON and NEWEST_PYTHON.
+OLDEST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.11)
+NEWEST_PYTHON ?= $$("$(PYTHON)" tests/support/programs.py python3.15)
+PYTHON_oldest = $(OLDEST_PYTHON)
+PYTHON_newest = $(NEWEST_PYTHON)
+VERSION_CLIENT_TESTS := api durable tasks workflows \
 	$(addprefix worker/test_worker,.py _isolation.py _own_tasks.py _timeouts.py)
-OLDEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
+VERSION_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
 	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)
-OLDEST_TESTS ?= $(addprefix tests/unit/client/,$(OLDEST_CLIENT_TESTS)) \
-	$(addprefix tests/unit/cluster/,$(OLDEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
-OLDEST_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
+VERSION_TESTS ?= $(addprefix tests/unit/client/,$(VERSION_CLIENT_TESTS)) \
+	$(addprefix tests/unit/cluster/,$(VERSION_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
+VERSION_REQUIREMENTS := --editable '.[otel,pydantic,pydantic-ai,sentry,server]' \
 	anyio django freezegun httpx2 hypothesis numpy 'psycopg[binary]' requests \
 	pytest pytest-asyncio pytest-timeout pytest-xdist
-# Durable tasks depend on the internals of asyncio, so their slow tests run too.
-test-oldest: $(OLDEST)/.installed
-	$(OLDEST)/bin/python -m pytest $(PARALLEL) -m "durable or not slow" $(OLDEST_TESTS)
+test-oldest test-newest: test-%: build/%/.installed core-0
+	build/$*/bin/python -m pytest $(PARALLEL) $(VERSION_TESTS)
 
 # After the main environment, because both installations write timeball.egg-info.
-$(OLDEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
-	rm -rf $(OLDEST)
-	python="$(OLDEST_PYTHON)" && "$$python" -m venv --without-pip $(OLDEST)
-	$(call install_fast,$(OLDEST)/bin/python,$(OLDEST_REQUIREMENTS))
+build/oldest/.installed build/newest/.installed: build/%/.installed: pyproject.toml constraints.txt | $(TOOLS)
+	rm -rf $(@D)
+	python="$(PYTHON_$*)" && "$$python" -m venv --without-pip $(@D)
+	$(call install_fast,$(@D)/bin/python,$(VERSION_REQUIREMENTS))
 	touch $@
 
-# What CI runs.
-check:
-	.ci/run
-
-# What is no phase of the suite. The core is built meanwhile, but the checkout does not use it yet.
-precheck:
-	$(MAKE) $(TOGETHER) $(if $(filter core-1,$(FAST_CORE)),$(BUILT_STAMP)) setup test-oldest types lint layers docs
-
-lint: $(TOOLS) $(NODE_TOOLS)
+lint: $(TEST_TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(NODE_BIN)/biome ci --error-on-warnings
@@ -232,8 +215,9 @@ timetables: $(TOOLS) $(FAST_CORE)
 	$(BIN)/timeball bench timetables --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 # Removes each safety rule in turn, in an interpreted copy, and shows that its tests fail.
+# MUTANTS adds options, such as `--sample 30 --tier quick`.
 mutants: $(TOOLS)
-	$(SCRIPT) tests/mutants/run.py
+	$(SCRIPT) tests/mutants/run.py $(MUTANTS)
 
 # Compares the instructions per execution of a leader and a worker with tests/cost/budget.toml.
 cost: $(TOOLS) valgrind core-1
@@ -246,9 +230,11 @@ record-cost: $(TOOLS) valgrind core-1
 screenshot: $(TOOLS)
 	$(SCRIPT) tests/ui/screenshot.py
 
-# Upgrades real nodes and workers of earlier releases. It needs the git history, so CI does not run it.
+# Upgrades real nodes and workers of earlier releases, and runs their tests against this code.
+# It needs the git history.
 test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
+	$(SCRIPT) -m compatibility.released_tests.run
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0
@@ -263,8 +249,8 @@ pins:
 	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball > constraints.txt
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Timeball needs Python 3.11 or newer (set PYTHON=...)")'
-	$(PYTHON) -m venv --clear $(VENV)
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Timeball needs Python 3.11 or newer (set PYTHON=...)")'
+	"$(PYTHON)" -m venv --clear $(VENV)
 
 $(SERVER): pyproject.toml constraints.txt | $(BIN)/python
 	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --editable '.[server]'
@@ -282,10 +268,14 @@ $(COMPILER): pyproject.toml constraints.txt | $(BENCH_TOOLS)
 	$(call install_fast,$(BIN)/python,'mypy[mypyc]' setuptools build auditwheel)
 	touch $@
 
-$(TOOLS): pyproject.toml constraints.txt | $(BIN)/python
+$(TEST_TOOLS): pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(BIN)/python $(INSTALL) uv
+	$(call install_fast,$(BIN)/python,--editable '.[test]')
+	touch $(SERVER) $@
+
+$(TOOLS): pyproject.toml constraints.txt | $(TEST_TOOLS)
 	$(call install_fast,$(BIN)/python,--editable '.[dev]')
-	touch $(SERVER) $(BENCH_TOOLS) $(COMPILER) $@
+	touch $(BENCH_TOOLS) $(COMPILER) $@
 
 node_modules: $(NODE_TOOLS)
 
@@ -312,7 +302,7 @@ $(COMPILED_STAMP): $(BUILT_STAMP)
 	@touch $@
 
 # The links through which the editable install imports (setup.py), in case `build` was deleted.
-$(SERVER) $(BENCH_TOOLS) $(TOOLS): | build/types/timeball
+$(SERVER) $(BENCH_TOOLS) $(TEST_TOOLS): | build/types/timeball
 build/types/timeball:
 	mkdir -p $@
 	for source in client wheel cluster bench client/toplevel/*.*; do ln -sf ../../../$$source $@/; done

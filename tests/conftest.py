@@ -1,4 +1,4 @@
-"""What all tests share: phases, a cluster of real processes, the list of compiled modules."""
+"""What all tests share: a cluster of real processes, the list of compiled modules."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import importlib.util
 import logging
 import os
 import sys
-from collections import Counter
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 
@@ -16,25 +15,17 @@ import pytest_asyncio
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
 
-from support import patient_nodes, phases
+from support import patient_nodes
 from support.real_clusters import RealCluster
 from timeball.cluster.dev import local_cluster
 
-pytest_plugins = ["support.fixtures", "support.forked_nodes"]
+pytest_plugins = ["support.fixtures", "support.forked_nodes", "support.selection"]
 if "TIMEBALL_OPENAPI_EXAMPLES" in os.environ:  # only the long run of test_openapi.py needs it
     pytest_plugins.append("schemathesis.pytest.plugin")
 
 collect_ignore = ["unit/client/tasks/test_new_syntax.py"] if sys.version_info < (3, 14) else []
 
 TESTS = Path(__file__).parent
-SLOW = (
-    "properties/test_core_interpreted.py",
-    "properties/test_timetable_model.py",
-    "simulation/test_simulation_seeds.py",
-    "simulation/test_simulation_unsafe.py",
-    "unit/cluster/dispatch/test_dispatch_nights.py",
-)
-"""Files of which every test is `slow`."""
 
 # Scripts and handlers that a test starts in another process import `support` too.
 _PATHS = (os.environ.get("PYTHONPATH"), str(TESTS), str(patient_nodes.DIRECTORY))
@@ -48,51 +39,6 @@ settings.register_profile(
     "mutants", settings.get_profile("ci"), phases=set(Phase) - {Phase.shrink, Phase.explain}
 )
 settings.load_profile("repeatable")
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--phase", choices=list(phases.PHASES), help="Run only this phase's tests.")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the files of other phases: collecting all takes a while in each worker."""
-    phase = config.getoption("phase", None)
-    if not phase or not collection_path.match("test_*.py"):
-        return None
-    return phase not in phases.phases_in(collection_path.relative_to(TESTS).as_posix()) or None
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of `--phase`, and mark those that compile or start real processes as `slow`.
-
-    `--timeout` also applies to tests that have a timeout of their own.
-    """
-    timeout_s, wanted = config.getoption("timeout", None), config.getoption("phase", None)
-    kept, others = [], []
-    for item in items:
-        if timeout_s:
-            item.add_marker(pytest.mark.timeout(timeout_s), append=False)
-        name = f"{item.path.relative_to(TESTS).as_posix()}::{item.name}"
-        phase = phases.phase_of(name)
-        is_real = phase in phases.WITH_REAL_PROCESSES
-        if is_real or name.startswith(SLOW) or item.get_closest_marker("compiles"):
-            item.add_marker("slow")
-        if name.startswith("unit/client/durable/"):
-            item.add_marker("durable")
-        (kept if wanted in (None, phase) else others).append(item)
-    config.hook.pytest_deselected(items=others)
-    items[:] = _in_order_of_files(kept) if wanted in phases.WITH_REAL_PROCESSES else kept
-
-
-def _in_order_of_files(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Put the users of `shared_cluster` last, since it takes CPU time until the session ends.
-
-    Otherwise large files come first, so that the parallel workers end together.
-    """
-    sizes = Counter(item.path for item in items)
-    sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
-    return sorted(items, key=lambda item: (item.path in sharing, -sizes[item.path]))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-"""The verdict of `make cost`. CI runs that target itself, and so its loads."""
+"""The verdict of `make cost`. A release check runs that target itself, and so its loads."""
 
 import tomllib
 

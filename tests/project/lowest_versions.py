@@ -31,7 +31,7 @@ def lowest(requirement: str) -> str:
 def main() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
-    del extras["dev"]
+    del extras["dev"], extras["test"]
     for requirements in (project["dependencies"], *extras.values()):
         print(*map(lowest, requirements), sep="\n")
     pins = (ROOT / "constraints.txt").read_text("utf-8").splitlines()

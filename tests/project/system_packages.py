@@ -1,7 +1,8 @@
 """Installs the Debian packages that slow tests need, if their commands are missing.
 
-Unlike those of `support/programs.py`, these need many libraries. So they are installed system-wide,
-with `sudo` unless this runs as root. Arguments name the commands to install; by default, all.
+Unlike those of `support/programs.py`, these need many libraries. So they are installed system-wide.
+Unless this runs as root, it asks before it calls `sudo`. Arguments name the commands to install; by
+default, all.
 """
 
 import os
@@ -29,11 +30,17 @@ def missing(wanted):
     return commands
 
 
+def is_allowed(question):
+    return sys.stdin.isatty() and input(question).strip().lower() in ("y", "yes")
+
+
 def install(commands):
     """Install the packages of these commands. Return whether that has worked."""
     packages = [package for command in commands for package in PACKAGES[command]]
     sudo = ["sudo"] if os.geteuid() else []
     if not all(map(shutil.which, [*sudo, "apt-get"])):
+        return False
+    if sudo and not is_allowed(f"Install {', '.join(packages)} with sudo apt-get? [y/N] "):
         return False
     print(f"installing {', '.join(packages)} with apt-get", flush=True)
     apt = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--quiet"]
@@ -43,6 +50,6 @@ def install(commands):
 
 if __name__ == "__main__" and (commands := missing(sys.argv[1:])) and not install(commands):
     sys.exit(
-        f"the tests need {', '.join(commands)}, which apt-get could not install. "
-        "Install them yourself, or run `make test-fast`, which does not need them."
+        f"the tests need {', '.join(commands)}, which could not be installed. "
+        "Install them yourself, or run `make test`, which does not need them."
     )

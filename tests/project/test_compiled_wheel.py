@@ -22,7 +22,6 @@ for name in sys.argv[1:]:
 """
 
 
-@pytest.mark.compiles
 @pytest.mark.timeout(1200)
 def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_modules):
     sources = copy_sources(tmp_path / "sources")
@@ -50,8 +49,7 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
     assert checked.stdout == "a literal that renumbers all later ones\n", checked.stderr
     assert checked.returncode == 0, checked.stderr
     golden = ("-m", "pytest", "-p", "no:cacheprovider", ROOT / "tests/compatibility/golden")
-    # This test's timeout is the only one: its phase may get no CPU time for minutes.
-    replayed = run(sys.executable, *golden, "--timeout=0", **unpacked)
+    replayed = run(sys.executable, *golden, **unpacked)
     assert replayed.returncode == 0, replayed.stdout
 
 

@@ -8,11 +8,12 @@ from support import programs
 @pytest.fixture(autouse=True)
 def empty_machine(tmp_path, monkeypatch):
     monkeypatch.setattr(programs, "CACHE", tmp_path / "cache")
+    monkeypatch.setattr(programs, "may_install", True)
     monkeypatch.setenv("PATH", str(tmp_path))
 
 
 def test_missing_program_error_gives_its_name_the_cause_and_the_remedy():
-    expected = r"(?s)need promtool.*apt-get is not on PATH.*put it on PATH.*make test-fast"
+    expected = r"(?s)need promtool.*apt-get is not on PATH.*put it on PATH.*make test"
     with pytest.raises(programs.NotInstallable, match=expected):
         programs.program("promtool")
 

@@ -1,13 +1,27 @@
-"""CI runs every phase of the suite once, and stalls reach the right processes."""
+"""One of the three test commands runs each test, and stalls reach the right processes."""
 
+import os
 import re
 import subprocess
 import sys
-from pathlib import Path
+from functools import cache
+from itertools import product
 
-from support.phases import PHASES, phase_of, phases_in
+import pytest
 
-TESTS = Path(__file__).resolve().parents[1]
+from mutants.table import MUTANTS
+from support.selection import (
+    NEEDS_LINUX,
+    PHASES,
+    TESTS,
+    TIERS,
+    group_of,
+    groups_in,
+    selected,
+    tier_of,
+)
+
+ROOT = TESTS.parent
 STALLED = """
 import os, signal, subprocess, sys, time
 
@@ -24,32 +38,75 @@ sys.exit(7)
 """
 
 
-def test_every_phase_has_a_make_target_that_ci_reaches():
-    makefile, script = ((TESTS.parent / name).read_text() for name in ("Makefile", ".ci/run"))
-    recipes = dict(re.findall(r"(?m)^([\w-]+):.*\n((?:\t.*\n)*)", makefile))
-    targets = re.search(r"(?m)^make --keep-going (.*)", script)[1].split()
-    for target in targets:  # the list grows
-        for line in re.findall(r"\$\(MAKE\) (.*)", recipes[target]):
-            targets += [word for word in line.split() if word in recipes]
-    for phase in PHASES:
-        assert targets.count(f"test-{phase}") == 1
-        assert f"--phase {phase}" in recipes[f"test-{phase}"]
+def recipes(*targets):
+    """Return the commands that make would run."""
+    command = ["make", "--dry-run", *targets]
+    variables = {"PATH": os.environ["PATH"]}  # without the options of the make that runs this test
+    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
-def test_every_prefix_of_a_phase_selects_tests_and_every_test_is_collected_in_its_phase():
-    names = [
+def covered_by(commands):
+    """Return the pairs of tier and phase that these commands run without a list of paths."""
+    covered = set()
+    for arguments in re.findall(r"\.venv/bin/python -m pytest ([^;\n]*)", commands):
+        if "tests/" not in arguments:
+            options = dict(re.findall(r"--(tier|above|phase) (\w+)", arguments))
+            covered |= set(product(*selected(**options)))
+    return covered
+
+
+@cache
+def names_of_tests():
+    return [
         f"{path.relative_to(TESTS).as_posix()}::{test}"
         for path in TESTS.rglob("test_*.py")
-        for test in re.findall(r"(?:def|class|\n) ?([Tt]est\w+)", path.read_text())
+        for test in re.findall(r"(?m)^(?:async def |def |class |)([Tt]est\w+)", path.read_text())
     ]
-    unused = [
-        prefix
-        for phase, prefixes in PHASES.items()
-        for prefix in prefixes
-        if not any(name.startswith(prefix) and phase_of(name) == phase for name in names)
-    ]
-    assert unused == []
-    assert [name for name in names if phase_of(name) not in phases_in(name.split("::")[0])] == []
+
+
+def test_every_test_is_run_by_the_command_of_its_tier():
+    script = (ROOT / ".ci/run").read_text()
+    targets = " ".join(re.findall(r"(?m)^make (?:--\S+ )*(.*)", script)).split()
+    assert targets[:2] == ["lint", "test"]
+    ci, release = recipes(*targets), recipes("release-check")
+    assert "node --test tests/ui/*.test.js" in ci
+    assert "\n.ci/run\n" in release
+    covered = {"quick": recipes("test"), "ci": ci, "release": ci + release}
+    covered = {tier: covered_by(commands) for tier, commands in covered.items()}
+    assert [
+        name
+        for name in names_of_tests()
+        for tier in {tier_of(name, is_slow=False), tier_of(name, is_slow=True)}
+        if (tier, group_of(name, PHASES)) not in covered[tier]
+    ] == []
+
+
+@pytest.mark.parametrize("table", [TIERS, PHASES, NEEDS_LINUX], ids=["tiers", "phases", "Linux"])
+def test_every_prefix_selects_tests(table):
+    names = names_of_tests()
+    prefixes = [prefix for prefixes in table.values() for prefix in prefixes]
+    assert len(prefixes) == len(set(prefixes))
+    assert [each for each in prefixes if not any(name.startswith(each) for name in names)] == []
+
+
+def test_the_file_of_every_selected_test_is_imported():
+    assert [
+        name
+        for name in names_of_tests()
+        for table in (TIERS, PHASES)
+        if group_of(name, table) not in groups_in(name.split("::")[0], table)
+    ] == []
+
+
+def test_ci_runs_a_test_of_every_mutant():
+    names = {mutant.name: mutant.node_ids(ROOT) for mutant in MUTANTS}
+    assert [
+        mutant
+        for mutant, tests in names.items()
+        if {group_of(test.removeprefix("tests/"), TIERS) for test in tests} == {"release"}
+    ] == []
 
 
 def test_stalls_reach_orphans_in_other_sessions_and_leave_stopped_processes_stopped(tmp_path):

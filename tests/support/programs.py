@@ -49,6 +49,9 @@ PROGRAMS = {
 }
 """Each program's package, and its path in the package."""
 
+may_install = True
+"""False in `make test`, which must need only Python."""
+
 
 class NotInstallable(Exception):
     """A package could not be installed; the message says why."""
@@ -56,6 +59,7 @@ class NotInstallable(Exception):
 
 def program(name: str) -> Path:
     """Return the path of a program in `PROGRAMS`, installing it first if necessary."""
+    assert may_install, f"a test that needs {name} is not quick: see tests/support/selection.py"
     package, path = PROGRAMS[name]
     try:
         _install(package)
@@ -65,7 +69,7 @@ def program(name: str) -> Path:
         raise NotInstallable(
             f"the tests need {name}, but {package.name} {package.version} could not be installed "
             f"from {package.source}: {error}\n"
-            f"Install {name} yourself and put it on PATH, or run `make test-fast`, which does not "
+            f"Install {name} yourself and put it on PATH, or run `make test`, which does not "
             "need it."
         ) from None
     return package.directory / path

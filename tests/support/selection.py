@@ -1,0 +1,204 @@
+"""A pytest plugin that selects tests by tier and by phase.
+
+The tier says which command runs a test: `make test` (quick), `.ci/run` (ci) or `make release-check`
+(release). Each command also runs the tiers before its own. The phase says how a test is run.
+
+The tables hold prefixes of `PATH::TEST`, with the path below `tests/`. The longest match wins.
+A test that is marked `slow` is in the tier `ci` at least.
+"""
+
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from support import programs
+
+TESTS = Path(__file__).resolve().parents[1]
+
+
+def _in(directory, names):
+    """Return the prefixes of the files `test_NAME…` in a directory."""
+    return [f"{directory}/test_{name}" for name in names.split()]
+
+
+TIERS = {
+    # These need only the extra `test`, and no program but Python and make.
+    "quick": (
+        *("compatibility/golden/", "cost/", "raft/", "unit/"),
+        *_in("project", "docs field_order programs settings_reference"),
+        *_in("properties", "fifo identity job_map state_sizes task_arguments"),
+        *_in("unit/client/durable", "durable_calls durable_failures first patches"),
+        *_in("unit/client/hooks", "around_run headers"),
+        *_in("unit/client/tasks", "app enqueue job_handles sensitive task_results task_signatures"),
+        *_in("unit/client/testing", "inline_clusters virtual_cluster"),
+        *_in("unit/client/worker", "worker.py worker_prefetch worker_timeouts"),
+        "integration/client/test_client_live.py::test_worker_survives_the_death_of_the_leader",
+        "unit/cluster/api/durable/test_durable_limited_keys",
+    ),
+    "ci": (
+        "",
+        *("unit/client/agents/", "unit/client/durable/", "unit/client/hooks/"),
+        *("unit/client/store/", "unit/client/tasks/", "unit/client/testing/"),
+        *("unit/client/worker/", "unit/cluster/api/durable/"),
+        *_in("raft", "raft_random raft_schedules"),
+        *_in("unit/client/cli", "cli_help"),
+        *_in("unit/client/deploy_check", "random_programs replayed_runs"),
+        *_in("unit/client/hosting", "periodic_tasks version_in_charge"),
+        *_in("unit/cluster", "stuck_causes"),
+        *_in("unit/cluster/api/auth", "sensitive_every_endpoint"),
+        *_in("unit/cluster/api/endpoints", "http_numbers"),
+        *_in("unit/cluster/archive", "archive_retention archive_search state_archived_letters"),
+        *_in("unit/cluster/state", "transitions"),
+        *_in("simulation", "simulation_loop simulation_stalled_follower limit_ledger"),
+        "simulation/test_simulation_seeds.py::test_simulation_seeds_violate_no_guarantee",
+        *_in("integration/api", "http_cluster http_conformance https_live"),
+        *_in("integration/apps", "django_example site_outage tutorial"),
+        *_in("integration/client", "client_conformance client_live client_secure durable_cancel"),
+        *_in("integration/client", "fencing_postgres store_commands"),
+        *_in("integration/client", "worker_command worker_live worker_replacement"),
+        *_in("integration/cluster", "backup_live cluster_failures cluster_recover raft_tls"),
+        *_in("integration/deployment", "checklist"),
+        "integration/deployment/test_growing.py::test_emptied_first_node_with_its_original_file",
+        *_in("integration/outbox", "outbox_adapters"),
+        *_in("integration/transactions", "transaction_libraries"),
+        *_in("integration/ui", "durable_page"),
+    ),
+    "release": (
+        *("integration/", "simulation/"),
+        "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
+        "mutants/test_mutants.py::test_runner_",
+        *_in("project", "alert_rules compiled_wheel distribution growth_work"),
+        *_in("properties", "buckets_model catchup_model core_interpreted cron_model ready_"),
+        *_in("properties", "state_model timetable_model wheel_model workflow_model"),
+        *_in("unit/cluster/dispatch", "dispatch_nights"),
+    ),
+}
+
+PHASES = {
+    # In virtual time, on all CPUs.
+    "virtual": ("",),
+    # With real nodes. These wait much of the time, and the tests of a file often share a cluster.
+    "realtime": (
+        "compatibility/test_released_data.py",
+        "compatibility/transcripts/",
+        "integration/",
+    ),
+    # These keep the CPUs busy, and run on the compiled core.
+    "load": (
+        "integration/bench/test_bench_",
+        "integration/bench/test_chaos.py",
+        "integration/bench/test_demo.py",
+        "integration/bench/test_hangups.py",
+        "integration/client/test_worker_memory.py",
+        "integration/cluster/test_large_values_memory.py",
+        "integration/cluster/test_operation.py::test_overload_rejects",
+        "project/test_compiled_wheel.py",
+        "project/test_distribution.py",
+    ),
+}
+
+NEEDS_LINUX = {
+    "reads /proc": (
+        *_in("integration/client", "store_memory worker_faults worker_live worker_memory"),
+        *_in("integration/cluster", "archive_live forked_nodes large_values_memory memory_live"),
+        *_in("unit/client/runners", "runner_command"),
+        "integration/bench/",
+        "project/test_suite.py::test_stalls_reach",
+        "unit/cluster/test_node_memory.py::test_freed_large_buffers",
+    ),
+    "uses timerfd": _in("unit/cluster/runtime", "timerfd"),
+    "uses fdatasync": ("raft/storage/test_raft_corruption.py::test_real_disk_errors",),
+    "uses loopback addresses other than 127.0.0.1": (
+        "unit/client/access/test_one_url.py",
+        "unit/cluster/http/test_http_server.py::test_connections_are_limited_per_peer",
+    ),
+    "uses namespaces or systemd": _in("integration/deployment", "containers deployment runbook"),
+}
+"""Tests that are skipped on other systems, by the reason."""
+
+
+def group_of(name, table):
+    """Return the tier or the phase of a test, or of the unlisted tests of a file."""
+    matches = [
+        (len(prefix), group)
+        for group, prefixes in table.items()
+        for prefix in prefixes
+        if name.startswith(prefix)
+    ]
+    return max(matches)[1]
+
+
+def groups_in(path, table):
+    """Return the tiers or the phases that a file may have tests of."""
+    listed = {
+        group
+        for group, prefixes in table.items()
+        if any(prefix.startswith(f"{path}::") for prefix in prefixes)
+    }
+    return listed | {group_of(path, table)}
+
+
+def tier_of(name, is_slow):
+    tier = group_of(name, TIERS)
+    return "ci" if is_slow and tier == "quick" else tier
+
+
+def selected(tier=None, above=None, phase=None):
+    """Return the tiers and the phases that these options select."""
+    tiers = list(TIERS)
+    start = tiers.index(above) + 1 if above else 0
+    stop = tiers.index(tier) + 1 if tier else None
+    return set(tiers[start:stop]), {phase} if phase else set(PHASES)
+
+
+def _selected_by(config):
+    return selected(*map(config.getoption, ("tier", "above", "phase")))
+
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=list(TIERS), help="Run this tier and those before it.")
+    parser.addoption("--above", choices=list(TIERS), help="Skip this tier and those before it.")
+    parser.addoption("--phase", choices=list(PHASES), help="Run only this phase's tests.")
+
+
+def pytest_configure(config):
+    programs.may_install = config.getoption("tier") != "quick"
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Import only the files that may have selected tests. Others may need more packages."""
+    if not collection_path.match("test_*.py"):
+        return None
+    path = collection_path.relative_to(TESTS).as_posix()
+    tiers, phases = _selected_by(config)
+    possible = groups_in(path, TIERS)
+    if "quick" in possible and "mark.slow" in collection_path.read_text("utf-8"):
+        possible.add("ci")
+    return not (tiers & possible and phases & groups_in(path, PHASES)) or None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    tiers, phases = _selected_by(config)
+    kept, others = [], []
+    for item in items:
+        name = f"{item.path.relative_to(TESTS).as_posix()}::{item.name}"
+        tier = tier_of(name, bool(item.get_closest_marker("slow")))
+        (kept if tier in tiers and group_of(name, PHASES) in phases else others).append(item)
+        for reason, prefixes in NEEDS_LINUX.items():
+            if sys.platform != "linux" and name.startswith(tuple(prefixes)):
+                item.add_marker(pytest.mark.skip(reason=f"needs Linux: it {reason}"))
+    config.hook.pytest_deselected(items=others)
+    items[:] = kept if "virtual" in phases else _in_order_of_files(kept)
+
+
+def _in_order_of_files(items):
+    """Put the users of `shared_cluster` last, since it takes CPU time until the session ends.
+
+    Otherwise large files come first, so that the parallel workers end together.
+    """
+    sizes = Counter(item.path for item in items)
+    sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
+    return sorted(items, key=lambda item: (item.path in sharing, -sizes[item.path]))
