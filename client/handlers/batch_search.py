@@ -6,12 +6,13 @@ that may have either cause is followed by probes: calls for one item, each after
     500 ✗   1 ✓   249 ✓   250 ✗   125 ✗ …     the service works, so the rest is halved
     500 ✗   1 ✗   1 ✗   1 ✗   497 ✗           an outage: the last call's error is that of its jobs
 
-All probes may hit bad items. That costs the good ones an attempt, so in a last attempt the search
-goes on if the errors point to the items.
+All probes may hit bad items. That costs the good ones an attempt, so where it would make them dead
+letters, the batch is halved to the end; see `Stakes`.
 """
 
 from __future__ import annotations
 
+from enum import IntEnum
 from random import Random
 from typing import Generic, NamedTuple, TypeVar
 
@@ -32,9 +33,18 @@ class Diagnosis(NamedTuple):
     may_be_down: bool = False
     wait_ms: int | None = None
     """The delay that the service or the function has asked for."""
-    error: str = ""
-    """The text of an error with no sign of an outage. Bad items often differ in it."""
-    is_likely_data: bool = False
+    is_unavailable: bool = False
+    """Whether the error is typical of an outage, as a failed connection is."""
+
+
+class Stakes(IntEnum):
+    """What a good item loses if bad ones are taken for an outage."""
+
+    AN_ATTEMPT = 0
+    LAST_ATTEMPT = 1
+    """Only errors that are typical of an outage count as one, which earlier attempts confirm."""
+    ONLY_ATTEMPT = 2
+    """No error counts as an outage."""
 
 
 class BatchSearch(Generic[T]):
@@ -50,8 +60,7 @@ class BatchSearch(Generic[T]):
         self._parts: list[list[T]] = []
         self._failures = 0
         self._tolerated, self._probes = 0, _PROBES
-        self._has_last_attempt = False
-        self._probe_errors: set[str] = set()
+        self._stakes = Stakes.AN_ATTEMPT
 
     def waiting(self) -> list[T]:
         """Return the jobs that wait, in order."""
@@ -62,18 +71,15 @@ class BatchSearch(Generic[T]):
         jobs, self._parts = self.waiting(), []
         return jobs
 
-    def next_call(
-        self, undecided: list[T], diagnosis: Diagnosis, has_last_attempt: bool
-    ) -> list[T]:
+    def next_call(self, undecided: list[T], diagnosis: Diagnosis, stakes: Stakes) -> list[T]:
         """Take back the jobs that a call has left open, and return those of the next, if any."""
         middle = (len(undecided) + 1) // 2
         self._parts = [x for x in (undecided[:middle], undecided[middle:], *self._parts) if x]
-        self._failures = self._failures + 1 if diagnosis.may_be_down else 0
-        self._has_last_attempt |= has_last_attempt
-        if self.suspects_outage:
-            self._probe_errors.add(diagnosis.error)
-        points_to_items = diagnosis.is_likely_data or len(self._probe_errors) > 1
-        if not self._failures or (self._has_last_attempt and points_to_items):
+        self._stakes = max(self._stakes, stakes)
+        at_most = Stakes.LAST_ATTEMPT if diagnosis.is_unavailable else Stakes.AN_ATTEMPT
+        may_be_down = diagnosis.may_be_down and self._stakes <= at_most
+        self._failures = self._failures + 1 if may_be_down else 0
+        if not self._failures:
             self._tolerated, self._probes = _FAILURES_WHILE_HALVING, _LATER_PROBES
         failed_probes = self._failures - self._tolerated - 1
         self.suspects_outage = failed_probes >= 0 and bool(self._parts)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from timeball.client.definitions.headers import headers_in
 from timeball.client.definitions.sensitive import arguments_in, names_in
 from timeball.client.handlers import service_errors
-from timeball.client.handlers.batch_search import Diagnosis
+from timeball.client.handlers.batch_search import Diagnosis, Stakes
 from timeball.client.handlers.context import ExecutionContext, RetryLater
 from timeball.client.handlers.durable_methods import BATCH_NOTE, Snooze
 from timeball.client.handlers.error_groups import is_only, leaves
@@ -27,6 +27,7 @@ from timeball.client.handlers.outcomes import (
     RemoteError,
     encode_result,
     failed,
+    is_last_attempt,
     is_never_retried,
     is_non_retryable,
     original_error,
@@ -45,8 +46,6 @@ _LAST_CALL_NOTE = "is last call"
 _FROM_PROCESS_NOTE = "jobs of a process"
 _DATA_ERRORS = ("DataError", "IntegrityError", "ValidationError")
 """The names that PEP 249 and validation libraries give to errors in the data."""
-_LIKELY_DATA_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, UnicodeError)
-"""An outage can cause these too, as when a function reads a field of an error response."""
 _MAX_THROTTLED_MS = 12 * 3_600_000
 """A 429 uses attempts once a job is this late, because some requests never fit their quota."""
 _decode_deliveries = msgspec.msgpack.Decoder(list[Delivery]).decode
@@ -104,9 +103,15 @@ def diagnose(call: ExecutionContext, ended: object) -> Diagnosis:
     if call.is_interrupted or is_non_retryable(error) or _is_about_data(error):
         return Diagnosis()
     if service_errors.is_unavailable(error):
-        return Diagnosis(may_be_down=True)
-    text = f"{failure.error_type}: {failure.message}"
-    return Diagnosis(not is_final, error=text, is_likely_data=is_only(error, *_LIKELY_DATA_ERRORS))
+        return Diagnosis(may_be_down=True, is_unavailable=True)
+    return Diagnosis(may_be_down=not is_final)
+
+
+def stakes_of(jobs: list[ExecutionContext]) -> Stakes:
+    """Return the most that one of these jobs loses if its attempt fails."""
+    if any(job.max_attempts == 1 for job in jobs):
+        return Stakes.ONLY_ATTEMPT
+    return Stakes.LAST_ATTEMPT if any(map(is_last_attempt, jobs)) else Stakes.AN_ATTEMPT
 
 
 def snooze_if_told_to_wait(error: BaseException, job: ExecutionContext) -> BaseException:

@@ -14,7 +14,7 @@ from timeball.client import App, NonRetryable, Retry, RetryLater, Snooze, Worker
 from timeball.client.testing import RecordingCluster, VirtualCluster
 
 SECOND = timedelta(seconds=1)
-ONCE = Retry(max_attempts=1)
+ONCE, TWICE = Retry(max_attempts=1), Retry(max_attempts=2)
 
 
 class Unknown(Exception):
@@ -108,6 +108,17 @@ async def test_last_attempt_searches_on_if_the_errors_point_to_items(error):
     assert await service.run() == bad
 
 
+@pytest.mark.parametrize(
+    ("error", "attempts"),
+    [(Unknown, 1), (Unknown, 2), (ConnectionRefusedError, 1), (lambda: http_error(500), 1)],
+)
+async def test_no_good_item_dies_among_many_bad_ones(error, attempts):
+    bad = set(range(48)) - {5, 29, 46}
+    retry = Retry(max_attempts=attempts)
+    service = Service(48, lambda items, _: error() if bad & set(items) else None, retry=retry)
+    assert await service.run() == bad
+
+
 def caused(error, cause):
     error.__cause__ = cause
     return error
@@ -116,11 +127,9 @@ def caused(error, cause):
 @pytest.mark.parametrize(
     ("error", "options", "calls"),
     [
-        (lambda _: RuntimeError("down"), {"retry": ONCE}, 5),
-        (lambda call: caused(RuntimeError(call), ConnectionRefusedError()), {"retry": ONCE}, 5),
-        (lambda call: caused(RuntimeError(call), http_error(502)), {"retry": ONCE}, 5),
+        (lambda call: caused(RuntimeError(call), ConnectionRefusedError()), {"retry": TWICE}, 10),
+        (lambda call: caused(RuntimeError(call), http_error(502)), {"retry": TWICE}, 10),
         (ConnectionRefusedError, {"retry_on": KeyError}, 5),
-        (RuntimeError, {"retry": Retry(max_attempts=2)}, 5 + 32),
     ],
 )
 async def test_outage_in_the_last_attempt_costs_few_calls(error, options, calls):
@@ -177,7 +186,7 @@ async def test_function_may_answer_a_429_itself(own):
 
 
 async def test_outage_that_begins_during_the_search_ends_it():
-    service = Service(100, lambda _, call: None if call == 2 else Unknown(), retry=ONCE)
+    service = Service(100, lambda _, call: None if call == 2 else TimeoutError(), retry_on=KeyError)
     assert len(await service.run()) == 99
     assert len(service.calls) == 2 + 21 + 10 + 1  # then halves, probes and the last call
 
@@ -228,7 +237,7 @@ async def test_worker_that_stops_in_a_pause_reports_its_probe_and_releases_the_r
 
 
 def test_inline_outage_calls_the_failure_hook_of_each_job():
-    service, failures = Service(9, lambda *_: Unknown(), retry=ONCE), []
+    service, failures = Service(9, lambda *_: ConnectionError(), retry_on=KeyError), []
     service.task.on_failure(lambda run: failures.append(run.arguments["numbers"]))
     with RecordingCluster(service.app, raise_errors=False) as cluster:
         service.task.enqueue_many(service.items)
@@ -239,7 +248,7 @@ def test_inline_outage_calls_the_failure_hook_of_each_job():
 async def test_process_tells_an_outage_from_bad_items():
     async with VirtualCluster(tasks=batches.app, patience_s=60) as cluster:
         for word, sizes in ("down", "11155555"), ("invalid", "11111111"):
-            jobs = await batches.in_process.aenqueue_many([(word,)] * 8)
+            jobs = await batches.in_process.with_options(retry=TWICE).aenqueue_many([(word,)] * 8)
             await cluster.run_until_idle()
             views = [await cluster.client().execution(job.id) for job in jobs]
             assert "".join(sorted(view.attempts[0].message for view in views)) == sizes

@@ -178,7 +178,7 @@ async def test_an_item_that_kills_its_workers_is_the_only_dead_letter(app, calls
 async def test_a_process_that_crashes_fails_only_the_item_to_blame():
     async with VirtualCluster(tasks=batches.app) as cluster:
         jobs = await batches.in_process.aenqueue_many(each(["crash", "a", "b", "bad"]))
-        assert await outcomes(jobs) == ["ProcessDied", ("A", 1), ("B", 1), "ValueError"]
+        assert await outcomes(jobs) == ["ProcessDied", ("A", 1), ("B", 2), "ValueError"]
         assert (await cluster.client().execution(jobs[2].id)).warnings == ("first",)
 
 
