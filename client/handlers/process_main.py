@@ -60,7 +60,7 @@ from timeball.client.handlers.stop_handlers import STOP_SIGNALS, install_stop_ha
 from timeball.client.handlers.threads import observe_threads
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Delivery, Suspension
-from timeball.client.runtime.logs import extra_of
+from timeball.client.runtime.logs import extra_of, flush_each_printed_line
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
 PROGRESS_INTERVAL_MS = 250
@@ -144,6 +144,7 @@ def serve(pipe: Connection) -> None:
         # A child that kept the pipe open would hide a crash of this process from the worker.
         os.set_inheritable(pipe.fileno(), False)
         os.register_at_fork(after_in_child=pipe.close)
+    flush_each_printed_line()
     capture_log_records()
     child = _Child(pipe)
     with use_client(child.client):

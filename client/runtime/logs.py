@@ -9,9 +9,11 @@ A task's record names its job and attempt. Every record keeps the fields of its 
 
 from __future__ import annotations
 
+import io
 import json
 import logging
 import re
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -149,3 +151,12 @@ class JsonFormatter(_Formatter):
         }
         given = {name: value for name, value in fields.items() if value is not None}
         return json.dumps(given | self._details(record))
+
+
+def flush_each_printed_line() -> None:
+    """Let a task's `print` show through a pipe at once, and outlast a kill of its process.
+
+    A line is one write even with PYTHONUNBUFFERED, so that another process cannot split it.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)

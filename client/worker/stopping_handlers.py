@@ -30,7 +30,7 @@ from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.shared import Shared
 
 log = logging.getLogger("timeball.worker")
-_REPLACING = "replacing this process; the job is retried once the process's other jobs have ended"
+_REPLACING = "replacing this process, which ends the task once the process's other jobs have ended"
 
 KILL_GRACE_MS = 5_000
 """How long an interrupted handler may run on, by default."""

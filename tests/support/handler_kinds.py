@@ -82,3 +82,8 @@ def run_unchecked(context):
     subprocess.run(script, shell=True, cwd=context.payload, check=False)
     Path(context.payload, "went-on").touch()
     return "converted"
+
+
+def print_then_hang(context):
+    print("converting")
+    mark_then_hang(context)

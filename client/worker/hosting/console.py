@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import io
 import logging
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from timeball.client.handlers.log_capture import DefaultHandler, application_handlers, has_filters
-from timeball.client.runtime.logs import LogFormat, enable_own_loggers, formatter
+from timeball.client.runtime.logs import (
+    LogFormat,
+    enable_own_loggers,
+    flush_each_printed_line,
+    formatter,
+)
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
 
@@ -39,10 +42,7 @@ def configure_logging(log_format: LogFormat, level: str, tracebacks: bool) -> No
         console.setFormatter(formatter(log_format))
     if log_format == "text" and not tracebacks:
         log.addFilter(_without_traceback)
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        # A task's `print` shows through a pipe at once. It is one write even with PYTHONUNBUFFERED,
-        # so that another process's output cannot split the line.
-        sys.stdout.reconfigure(line_buffering=True, write_through=False)
+    flush_each_printed_line()
 
 
 def settle_logging() -> None:

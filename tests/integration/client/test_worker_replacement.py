@@ -16,7 +16,7 @@ from timeball.client import task
 @task(queue="{queue}")
 def hang():
     os.chdir("/")  # the worker's files have relative paths
-    print("hanging", flush=True)
+    print("hanging")
     time.sleep(600)
 
 @task(queue="{queue}")
@@ -81,3 +81,13 @@ async def test_a_job_whose_program_is_killed_at_the_exit_deadline_is_released(pr
     await worker.exit_code()
     view = await project.client.execution(job, consistency="strong")
     assert (view.attempts_used, view.attempts[0].outcome) == (0, "released")
+
+
+async def test_the_log_does_not_promise_a_retry_of_a_cancelled_job_that_is_stuck(project):
+    worker = await project.run(f"{WORKER} --kill-grace 0s")
+    hung = await project.call("hang", attempts=3)
+    await worker.expect("hanging")
+    await project.client.cancel((await project.client.execution(hung)).job_id)
+    [line] = await worker.expect(".* is stuck.*")
+    assert "retried" not in line
+    assert (await project.ended(hung)).state == "cancelled"
