@@ -15,11 +15,14 @@ from support.handler_kinds import (
     misbehave,
     obedient,
     outlive_a_signal,
+    print_then_hang,
     run_unchecked,
     stubborn,
 )
+from support.tasks import rounding
 from timeball.client import Client, Worker
 from timeball.client.handlers import process_tree
+from timeball.client.testing import VirtualCluster
 
 CLAIMS = "/v1/claims"
 BEAT = "/v1/executions/heartbeat"
@@ -205,6 +208,25 @@ async def test_a_result_that_a_process_sends_during_its_kill_is_ignored(
 
     monkeypatch.setattr(process_tree, "kill", kill_only_programs)
     assert await interrupt_a_script(kit, tmp_path, "cancel") == [RELEASE]
+
+
+async def test_print_in_a_process_shows_at_once(kit, tmp_path, capfd, monkeypatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    mark = tmp_path / "pid"
+
+    async def then(_peer, _worker):
+        await asyncio.to_thread(_until_written, mark)
+
+    grant = kit.granted(kit.delivery(1, lease_ms=60_000, payload=str(mark)))
+    await work(kit, print_then_hang, grant, then=then, stop_ms=0, run_in="process")
+    assert capfd.readouterr().out == "converting\n"
+
+
+async def test_a_process_keeps_the_variables_that_a_task_sets_up_but_not_those_of_a_hook() -> None:
+    async with VirtualCluster(tasks=rounding.app, patience_s=60):
+        prices = [await (await rounding.price.aenqueue()).result() for _ in range(3)]
+        tenants = [await (await rounding.tenant_of.aenqueue(x)).result() for x in ("ann", "")]
+    assert (prices, tenants) == (["2.67 EUR"] * 3, ["ann", "nobody"])
 
 
 async def test_signal_to_the_process_group_kills_no_handler(kit) -> None:
