@@ -65,6 +65,8 @@ def run(release: str, root: Path, paths: Sequence[str], options: Sequence[str]) 
     shutil.copy(HERE / "plugin.py", root / f"tests/{PLUGIN}.py")
     files = dict.fromkeys(test.partition("::")[0] for test in selected)
     command = [sys.executable, "-m", "pytest", "-q", "-p", PLUGIN, "-m", "not slow", "-rfEX"]
+    # A test of 0.16.0 leaves a connection open, and the warning would fail some later test.
+    command += ["-W", "ignore:unclosed database:ResourceWarning"]
     command += ["--continue-on-collection-errors", *options, *files]
     print(f"The tests of {release}:", flush=True)
     environment = {**os.environ, "PYTHONPATH": str(root / "tests"), "PYTHONSAFEPATH": "1"}
