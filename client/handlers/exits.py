@@ -146,7 +146,7 @@ class _Contained(Coroutine[Any, Any, Any]):
 
     def __await__(self) -> Generator[Any, None, Any]:
         """The application's factory may await this in a coroutine of its own."""
-        return self  # type: ignore[return-value]
+        return self
 
     def __next__(self) -> Any:
         return self.send(None)
