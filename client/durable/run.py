@@ -446,7 +446,6 @@ class DurableRun:
             return
         self._decision.free_checkpoints()  # first, because a thread may be making a call
         self._table.free_checkpoints()
-        self._call_runner.receives.free_checkpoints()
 
     def watch_calls(self, on_call: Callable[[DurableCall], None]) -> None:
         """Replace the writer's `on_call`."""

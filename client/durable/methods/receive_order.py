@@ -27,7 +27,7 @@ from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.differences import Differences
 from timeball.client.durable.record.names import unnumbered
 from timeball.client.durable.record.places import NAME_THE_SUBJECT, Place, mark_of, place_of
-from timeball.client.durable.record.table import CheckpointTable, without_values
+from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.handlers.threads import PoolWork, running_branch
@@ -42,6 +42,11 @@ class _Receive(NamedTuple):
     name: str
     branch: object
     line: str
+    place: Place
+
+
+class _Stored(NamedTuple):
+    name: str
     place: Place
 
 
@@ -60,9 +65,10 @@ class ReceiveOrder:
         self._context, self._decision, self._made = context, decision, made
         self._stored, self._is_alone, self._token = table.stored, is_alone, object()
         self._differences, self._streams = differences, table.streams
-        self._index = {name: index for index, name in enumerate(table.stored)}
-        receives = (x for x in table.stored.values() if x.kind == "receive")
-        self._last = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
+        self._index = {name: index for index, name in enumerate(table.delivered)}
+        receives = (x for x in table.delivered.values() if x.kind == "receive")
+        own = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
+        self._last = {name: _Stored(x.name, place_of(x)) for name, x in own.items()}
         """By scoped name, the last stored receive."""
         self._steps = [name for name in reversed(self._index) if not is_internal(name)]
         """The stored calls, latest first. Those that are made leave from the end."""
@@ -78,10 +84,6 @@ class ReceiveOrder:
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
         self._latest, self._first_names, self._taken = {}, {}, {}
-
-    def free_checkpoints(self) -> None:
-        """See `DurableRun.free_checkpoints`."""
-        self._last = without_values(self._last)
 
     # --- recording ---------------------------------------------------------------------------
 
@@ -214,11 +216,11 @@ class ReceiveOrder:
         ]
 
     def _is_own(self, name: str) -> bool:
-        return place_of(self._last[name]).is_in_one_branch
+        return self._last[name].place.is_in_one_branch
 
     def _has_log_of(self, name: str) -> bool:
         """Whether all changes before the last receive of a name are known. `Snooze` drops them."""
-        place, index = place_of(last := self._last[name]), self._index[last.name]
+        place, index = self._last[name].place, self._index[self._last[name].name]
         logs = (x for x, at in self._index.items() if at < index and x.startswith(ENQUEUED))
         return place.is_logged and (not place.has_changes or any(logs))
 

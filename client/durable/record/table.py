@@ -11,7 +11,7 @@ import asyncio
 import logging
 import uuid
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 
@@ -306,12 +306,6 @@ class CheckpointTable:
             if (stored := self._storing.pop(loop, None)) is not None:
                 stored.set()
         return True
-
-
-def without_values(stored: Mapping[str, Checkpoint]) -> dict[str, Checkpoint]:
-    """Copy a table without the task's values. A timer may still read the facts."""
-    entries = list(stored.items())  # a thread may add one
-    return {name: x if not _is_value(x) else replace(x, value=None) for name, x in entries}
 
 
 def _is_value(stored: Checkpoint) -> bool:
