@@ -13,8 +13,9 @@ CLIENT = ROOT / "client"
 PAGE = ROOT / "docs" / "internals" / "patches.md"
 
 READS = re.compile(
-    r"(f|tb|co|cr|gi|ag)_[a-z]+|__(closure|code|globals)__|cell_contents|get_(coro|stack|source)"
+    r"(f|tb|co|cr|gi|ag)_[a-z]+|__(closure|code|globals)__|cell_contents|get_(coro|stack)"
     r"|(ast|gc|dis|ctypes|linecache)\..*|traceback\.(walk|extract|\w+_stack|clear).*"
+    r"|get_(source|data)"
     r"|inspect\.(stack|trace|\w*(frame|closure|source|locals)\w*)|asyncio\.\w+_call_graph"
 )
 PATCHES = re.compile(
