@@ -11,6 +11,14 @@ time; see `upcoming`.
 
 A limit counts a job soon after its lease. So such a job is released if it gets no slot within the
 time that its response allows, and the prefetch shrinks to what the slots get through in that time.
+
+A claim that is sized for short handlers waits only briefly, so that an old estimate does not meet a
+new burst. A stalled buffer is released whole, and the open claims are withdrawn. A buffer that will
+drain within a few round trips is kept, because moving it would take as long.
+
+A busy worker claims from the leader directly. To notice a silent leader as fast as a forwarding
+follower would, such a claim is short, and is then repeated through another node under the same
+request id. An idle worker's long poll is still forwarded.
 """
 
 from __future__ import annotations

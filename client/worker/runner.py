@@ -3,6 +3,12 @@
 An async handler, or any handler under middleware, runs in a task of its own. Otherwise a
 thread takes the slot and runs buffered executions one after another, without waiting for the event
 loop in between.
+
+A task for each handler keeps task-scoped state from reaching another job. Sharing one would save
+about 5 % of the system's CPU time at 10,000 jobs a second, which does not pay for detecting what a
+handler leaves behind. From Python 3.12 the tasks start eagerly, which saves about a tenth of a
+worker's CPU time for empty jobs. A process is sent one job at a time, so that a crash blames
+exactly one attempt.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 While the loop does not respond, the watchdog sends the heartbeats, enforces `timeout_ms`, returns
 executions that have not started to their queues, and logs which handler blocks the loop.
+
+It does nothing otherwise. Doing all I/O in a second thread would add two thread switches to every
+job, and would not work in virtual time.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The result depends only on the backup and the generation, so every node computes the same state on
 its own machine. The node stays blank: it bootstraps a cluster only with nodes that hold that state.
+
+The hash of that state, the *origin*, is stored as one more entry among the founders, so that no
+message or file format changes. The handshake rejects peers of another origin. An empty node can
+still join once the cluster has formed, and learns the origin with the founders. A node that is
+restored late rejoins like a replaced disk.
 """
 
 from __future__ import annotations

@@ -7,6 +7,17 @@ The event loop's own TLS transport is not used, for three reasons:
 - The TCP connection stays visible. `Connection` detects an undelivered response by a half-close
   followed by a reset, and the loop's transport would close the socket before that reset arrives.
 - A connection counts against the server's limits from its first packet, not from its handshake.
+
+A claim's response counts as undelivered, and its leases are released, in three cases:
+
+- The connection is reset soon after the response, as without TLS.
+- The client's `close_notify` was already in the socket's receive queue when the response was
+  written.
+- `close_notify` arrives while part of the response is unacknowledged (Linux).
+
+A client whose TLS library reads and discards the response while closing is not detected, and its
+leases expire. Timeball's async client therefore resets the connection if a call is cancelled after
+its response has arrived.
 """
 
 from __future__ import annotations

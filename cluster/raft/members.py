@@ -1,7 +1,10 @@
 """The members of a cluster, as one immutable value.
 
 The first members come from the configuration file. Every change is a log entry that holds the whole
-new value, and a snapshot holds the value at its index. Decision 0014 has the rules.
+new value, and a snapshot holds the value at its index. `core.changes` has the rules.
+
+A cluster that never changes stores no members. Its id is derived from the first members' names
+once, and then read from the disk.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A lookup returns whether a time is excluded and until when that holds, so the caller can skip a
 whole excluded period in one step.
+
+Exclusions cover what the clock *shows*. A window applies in both passes of a repeated hour and
+never in a gap, and an excluded day lasts 21 to 26 hours when the clocks change.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ that an exclusion covers. All times are epoch milliseconds.
 Every result is checked to be strictly later than the time asked about; otherwise the leader would
 loop forever. Excluded periods are skipped in one step, and the work of a walk is bounded: a
 timetable that excludes almost everything raises an error.
+
+A timetable that raises is rejected at creation, or parked if that happens later. A walk that has
+found some times reports how far it got instead: catch-up continues in its next step, a preview
+shows fewer fires, and a backfill reports how far it can reach.
 """
 
 from __future__ import annotations

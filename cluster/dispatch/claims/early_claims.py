@@ -3,6 +3,10 @@
 On an idle cluster a job then reaches its worker after one commit instead of two (decision 0005).
 The state machine checks the guess. After a wrong one, the claim returns to the front of its line
 before the entry's work becomes ready, so that work is not delayed.
+
+The leader adds an `EarlyClaim` to a small entry that creates one job, completes one child or sends
+one message. A queue with settings gets none. Neither does an entry that follows uncommitted jobs
+without one, because it would overtake them.
 """
 
 # Compiled with mypyc.

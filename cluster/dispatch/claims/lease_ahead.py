@@ -13,6 +13,18 @@ claims can take, the ready queue decides their order.
 A queue keeps its last claim for jobs that are due immediately. A worker with a single long poll has
 no second claim, so its sole claim is leased ahead too, and recalled if an earlier job arrives.
 After a recall, or after having claims to spare, a queue keeps its last claim for a while.
+
+`claimed_at` is the due time, and the lease runs in full from there. The special cases are:
+
+- A queue with settings always keeps its last claim, because the lease would take a share of its
+  limits.
+- A job with a named limit is leased ahead only if all jobs of its due time fit now, nothing due
+  uses its keys, and no rate of theirs has a burst.
+- At a low rate, the leader requests an entry of its own only at half the lookahead, so the lease
+  usually shares an entry with a report.
+- If the job is cancelled or the client disconnects, the lease is released at the due time. The
+  claim is not bound again, because its request id is already recorded.
+- While log time is ahead of the leader's clock, nothing is leased ahead.
 """
 
 # Compiled with mypyc.

@@ -21,8 +21,35 @@ Joining: a node takes no part in a bootstrap if its file says `join` or it has h
 the members, unless it was restored. A node that is alone in its file first waits for an election
 timeout. If it was emptied after its cluster grew, the other members dial it meanwhile.
 
-Readmission: `Leadership._recognise` says what a joining disk must hold first. Decision 0014 has the
-proof and the alternatives.
+Until the first change of the members, a node runs for election only if its file lists exactly the
+founders. An edited file therefore never makes a quorum. The handshake compares a hash of the
+founders, so disks of two clusters never communicate, even with the same names and credentials. A
+node that has started a second cluster halts at its first contact with a member of the real one.
+
+Readmission (`Leadership._recognise`): the leader of term T first hears from the joining disk B2 of
+node B. It writes an empty entry e, and admits B2 once e is committed and B2 has acknowledged
+everything up to e. B2 accepts the admission only from the leader of its term, for its own
+incarnation, and with its journal durable up to e. Neither B2 nor the previous disk B1 counts toward
+e, because B1 was gone before e was written.
+
+The proof in `changes` can fail only where B is the shared node, with one promise on each disk.
+
+- B1 voted for X, in a term above T. Apply the claim to e. In its first case the shared node is in
+  e's majority, so it is not B. In the other cases it may be B, but then B1 acknowledged an earlier
+  entry that X lacks, and would have refused X. So X cannot win without e. Nor can it get e: it was
+  in a higher term before e was written. The forgotten vote elects no one, and B2 may vote again in
+  that term. This is why e must be a new entry: the current commit index with a confirmed quorum is
+  not enough in an idle cluster of five.
+- B1 acknowledged an entry, and B2 votes. No leader above T was elected before e was written, as it
+  would lack e. So whatever B1 helped to commit is in the log before e, and B2 holds it. That
+  includes every committed change, so B2 counts by members that are at least as new as B1's
+  committed ones.
+- B1 voted in a term up to T. Any other candidate of that term lacks e, so B2 refuses it.
+
+Nothing here assumes that the members stay the same meanwhile, or that B is a voter. The argument
+also holds for several emptied disks while the others are a majority. With fewer, nothing is
+committed and no leader is elected, so two voters tolerate no emptied disk. Decision 0014 has the
+alternatives.
 """
 
 from __future__ import annotations

@@ -7,7 +7,38 @@ The rules are those of the Raft dissertation, chapter 4, with its later correcti
 - A leader never removes itself. It transfers leadership, and its successor removes it.
 
 Requests wait in a queue for their turn. A change is refused unless a majority of the voters that it
-leaves has responded since the request. Decision 0014 has the proofs.
+leaves has responded since the request. Decision 0014 has the alternatives.
+
+A non-voter is promoted only when its disk is admitted, its log is at most an election timeout
+behind, it has copied the history, it supports the cluster's feature level, and every live voter has
+found it at its HTTP address. If a leader fails while a change is not committed, the next election
+may need a majority of both the old and the new voters.
+
+Why changes are safe. Call two sets of voters *adjacent* if they are equal or differ by one node.
+Any majorities of adjacent sets share a node.
+
+Claim: if the leader of term T commits an entry e with a majority Q of the voters C, every later
+leader holds e. Otherwise take the first later leader X that lacks e, elected by a majority M of the
+voters D in its log. All leaders between the two hold e, so X's last entry is from term T or
+earlier. By the second rule, every change in a log but the last is committed. That leaves three
+cases.
+
+- D is adjacent to C. Q and M share a node. It acknowledged e before it voted for X, since it would
+  have refused e afterwards. Its log was therefore ahead of X's, and it did not vote for X.
+- D is older. X lacks the committed change that followed D. That change was committed by voters
+  adjacent to D, so the first case applies with it as e.
+- D is on another branch: it follows the committed voters P, and so does a different change in the
+  log of T's leader. D and C may then differ by two nodes or more. Of the two leaders that appended
+  these changes, the later one first committed an entry of its own term with a majority of P (the
+  second rule). T's leader holds that entry, so it is on that leader's branch, and X lacks it. P is
+  adjacent to D, so the first case applies again.
+
+D cannot be two changes ahead of C: the first of them would be committed before T, and so be in the
+log of T's leader. The same cases show that a term has at most one leader, and that a majority's
+reply to a read round rules out a newer leader.
+
+The proof needs the shared node to remember its acknowledgement and its vote. `bootstrap` keeps that
+true when its disk is replaced.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ different moments never add up to a majority. The node's time is the first of th
 Without any of them the node does not run for election. A node whose wall clock differs from its
 time is *skewed*. It hands leadership over, and runs for election only if no other node wins.
 Decision 0027 has the reasons.
+
+After a step the leader writes nothing until a round has confirmed or refuted it, or a short time
+has passed. Clocks that step together, as on a laptop that wakes, are followed after one round trip
+and without an election. A cluster of one node follows its wall clock.
 """
 
 from __future__ import annotations

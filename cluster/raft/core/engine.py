@@ -3,6 +3,9 @@
 One event loop drives the engine with messages, proposals and a periodic tick. Disk writes run in a
 separate thread (see `journal_sync`). A follower applies entries after it has synced them, because
 the leader waits for its acknowledgement but nothing waits for its state.
+
+The engine's parts do not import `Engine`. Each declares a `Host` protocol with what it uses. The
+rest of the node sees only `raft.interface`.
 """
 
 from __future__ import annotations

@@ -10,6 +10,12 @@ the leader need not be part of it (Raft dissertation, §10.2.1). A sync costs CP
 node, so a busy leader syncs only occasionally while its followers keep up, and at once when a
 commit waits for one of them. The policy does not affect safety: a leader always counts its own copy
 only up to the durable index.
+
+The leader also syncs at once after an idle time, while too few followers are connected and caught
+up, before it publishes a snapshot, and when it steps down.
+
+If the disk hangs for a second, the loop blocks too. The node then goes silent, and another becomes
+leader.
 """
 
 from __future__ import annotations

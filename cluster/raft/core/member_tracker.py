@@ -7,6 +7,15 @@ committed members that its sender knows. Those never decide a quorum.
 A removed node gets no more entries, not even its removal. Any peer that knows the removal to be
 committed drops its messages and responds with `RemovalNotice`. A name may be added again, so each
 disk stores the index of the change that added it: a removal applies to disks added before it.
+
+If a removed node got its removal, its log would be the longest although it may not run, so it could
+block an election that needs its vote. It stores the notice, halts, and refuses to start again. A
+certificate that was issued before the removal is refused too. A shared secret cannot be revoked for
+one node.
+
+A node runs for election only if it is a voter in its own log. It grants votes and accepts entries
+whatever its log says, because the log may be behind. It accepts a peer that it has not heard of, if
+that peer authenticates.
 """
 
 from __future__ import annotations

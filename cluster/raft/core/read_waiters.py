@@ -6,6 +6,9 @@ responds from its own state once it has applied that far. Concurrent reads share
 one request is in flight at a time.
 
 Every read succeeds or fails by its deadline. None is served from a state that may be too old.
+
+Request numbers start at a random value after every restart, so a reply to the previous process is
+ignored. A deposed leader fails its own reads at once, and other nodes retry with the next leader.
 """
 
 from __future__ import annotations

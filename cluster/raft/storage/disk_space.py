@@ -7,6 +7,8 @@
 The thresholds detect a filling disk while writes still succeed. Recovery needs more space than the
 threshold, so the state does not flap. The file system's figure may not apply to this process
 (quotas, reserved blocks), so after a failed write only a successful write ends `full`.
+
+A full node grants no vote, and only reports that it is alive. Running out of inodes counts as full.
 """
 
 from __future__ import annotations

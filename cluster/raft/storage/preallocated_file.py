@@ -7,6 +7,10 @@ Data is written over zeros that are already durable. This has three benefits:
 - A full disk is detected while zeros are added, when no data is half written.
 - Syncing data does not have to commit a new file size or new blocks.
 - Truncation is detectable, even between two records: no crash leaves a file without its zeros.
+
+With late allocation (network file systems, thin provisioning) a write can succeed and its sync fail
+with ENOSPC. That is harmless for zeros. For data it is always fatal, because the space under it was
+already durable.
 """
 
 from __future__ import annotations

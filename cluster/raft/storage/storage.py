@@ -7,6 +7,25 @@ Only one thread uses the journal and the metadata at a time. `write`, `write_mar
 `prepare` may run in the I/O thread; all other access in a running node first calls `wait`.
 Meanwhile the event loop may append entries and read the indexes, each of which is raised only after
 the sync that makes it true.
+
+Each fault has one outcome (decision 0013). A node that *refuses* exits with code 3.
+
+- The last batch of the journal is torn: it is removed with a warning.
+- Any other part of the journal is truncated, corrupted or missing: the node refuses.
+- The metadata is missing, corrupted or older than the journal, or a file cannot be read at startup:
+  the node refuses.
+- The newest snapshot is corrupted, missing or unreadable: the previous one and the journal replace
+  it. If they do not cover it, the node refuses.
+- A leader cannot read the snapshot that a follower needs: it quarantines it and takes another.
+- A received snapshot is corrupted or does not fit: it is dropped, and the leader sends it again.
+- A snapshot cannot be written: the old one stays, and the write is retried later.
+- A sync of the journal, the metadata or the directory fails: the node halts with code 4.
+- The lock file is missing: it is created again.
+- The directory is empty: the node rejoins, and neither votes nor leads until it has caught up.
+
+The high-water mark of the durable log is written with every term and vote, after a segment's first
+batch, periodically (`mark_after_s`), and at shutdown. It is lowered before a conflict is truncated
+or a snapshot replaces the log.
 """
 
 from __future__ import annotations

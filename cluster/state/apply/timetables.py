@@ -1,4 +1,13 @@
-"""Operations on recurring jobs: advance, pause, resume, park, trigger and backfill."""
+"""Operations on recurring jobs: advance, pause, resume, park, trigger and backfill.
+
+The overlap rule is applied to each occurrence once, in the step at its due time. A step's entry
+therefore never has a log time earlier than the time at which the leader planned it, even if the
+clock is set back in between.
+
+An edit increases the job's version, and executions that have been leased keep their definition.
+Executions that retention removes are added to the job's history, so `explain` does not depend on
+how long they are kept. See decision 0018.
+"""
 
 # Compiled with mypyc.
 

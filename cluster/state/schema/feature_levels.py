@@ -6,6 +6,17 @@ never proposed or applied.
 
 This table gives the level that introduced each feature. Code checks for the feature, as in
 `level >= feature_levels.WORKFLOWS`, and otherwise works as before.
+
+Whatever an older release would apply or store differently needs a level (decision 0017):
+
+- A new operation gives its level in `Operation.LEVEL`.
+- A field that is added later needs one whenever it differs from its default, because older releases
+  ignore it (`required_level`).
+- New snapshot content is written only from its level on (`hooks.Section.level`), so every release
+  that supports a level can load its snapshots. Header fields never move, so every release can tell
+  an unsupported level from corruption.
+- A change in the events that an operation emits, or in their order, needs one too. Otherwise event
+  ids would differ between nodes during an upgrade.
 """
 
 # Compiled with mypyc.

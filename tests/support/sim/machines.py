@@ -131,7 +131,7 @@ class Machines:
             run.log("members", committed.index, *committed.names, "voters", *committed.voters)
             self.urls[:] = committed.names
             self._tend_soon()
-            # Decision 0014 allows a file without `join` only if it lists a node that has its data.
+            # A file without `join` is safe only if it lists a node that has its data.
             for place in list(run.places.values())[1 if run.plan.nodes > 1 else 0 :]:
                 self._set_join(place)
         if self.checker.appended(latest):
