@@ -6,6 +6,9 @@ line in `ENDPOINTS`.
 
 from __future__ import annotations
 
+import functools
+
+from timeball.cluster.api.calls.auditing import AuditRule
 from timeball.cluster.api.calls.call import BoundHandler
 from timeball.cluster.api.calls.consistency import confirming_not_found
 from timeball.cluster.api.calls.spec import Endpoint
@@ -108,14 +111,8 @@ def all_routes(services: Services) -> list[Route]:
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
     keeps_body = endpoint.handler is not jobs.create_jobs  # which has slots, and sheds load
-    query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
-    names, body = None if endpoint.ignores_query else query, endpoint.body
-    decoder = (
-        None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
-    )
-    bound = BoundHandler(
-        services, endpoint.handler, names, decoder, endpoint.audit_rule, keeps_body
-    )
+    names, decoder, audit_rule = _request_rules(endpoint)
+    bound = BoundHandler(services, endpoint.handler, names, decoder, audit_rule, keeps_body)
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)
@@ -132,3 +129,16 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         plain=endpoint.kind == "plain",
         write=endpoint.kind == "write",
     )
+
+
+@functools.cache
+def _request_rules(
+    endpoint: Endpoint,
+) -> tuple[frozenset[str] | None, BodyDecoder | None, AuditRule | None]:
+    """Return an endpoint's query parameters, body decoder and audit rule, which nodes share."""
+    query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
+    body = endpoint.body
+    decoder = (
+        None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
+    )
+    return None if endpoint.ignores_query else query, decoder, endpoint.audit_rule

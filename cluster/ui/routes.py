@@ -45,7 +45,18 @@ def ui_routes(
     *, requires_key: bool, sign_on: bool = False, files: Mapping[str, bytes] | None = None
 ) -> list[Route]:
     """Return the routes of the UI. `files` replaces the package's own, by relative path."""
-    assets = dict(_packaged_files() if files is None else files)
+    auth = "sso" if sign_on else "required" if requires_key else "off"
+    return list(_packaged_routes(auth)) if files is None else _routes(files, auth)
+
+
+@functools.cache
+def _packaged_routes(auth: str) -> list[Route]:
+    """The routes have no state, so the many nodes of a test suite share them."""
+    return _routes(_packaged_files(), auth)
+
+
+def _routes(files: Mapping[str, bytes], auth: str) -> list[Route]:
+    assets = dict(files)
     version = _digest(assets)
     page = assets.pop(_PAGE).decode()
     # Without these hints the browser would discover the modules one level of imports at a time.
@@ -55,7 +66,7 @@ def ui_routes(
         if name.endswith(".js") and f"/{name}" not in page
     )
     page = page.replace("{version}", version).replace("<!-- preloads -->", preloads)
-    page = page.replace("{auth}", "sso" if sign_on else "required" if requires_key else "off")
+    page = page.replace("{auth}", auth)
     handlers: dict[str, Handler] = {
         "/": _redirect_browser,
         UI_PATH.removesuffix("/"): _redirect,

@@ -117,7 +117,7 @@ class Reply(msgspec.Struct, frozen=True):
     media_type: str = ""
 
 
-class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
+class Endpoint(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """One method and path, with its handler and everything that it accepts and returns."""
 
     method: str
