@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import dataclasses
 import enum
+import functools
 import importlib
 import inspect
 import re
@@ -97,7 +98,12 @@ def _interpreted(value):
     module = value.__module__
     if not module.startswith("timeball.") or sys.modules[module].__file__.endswith(".py"):
         return value
-    return runpy.run_path(str(_source(module)), run_name=module)[value.__name__]
+    return _run_source(module)[value.__name__]
+
+
+@functools.cache
+def _run_source(module: str) -> dict:
+    return runpy.run_path(str(_source(module)), run_name=module)
 
 
 def _defined_in(module) -> list[str]:
@@ -145,6 +151,7 @@ def _members(cls: type) -> Iterator[tuple[str, list[str]]]:
         yield name, _member_facts(inspect.getattr_static(cls, name, None))
 
 
+@functools.cache
 def _assigned_attributes(cls: type) -> list[str]:
     source = _source(cls.__module__).read_text("utf-8")
     body = re.search(rf"^class {cls.__name__}\b.*?(?=^[^\s)]|\Z)", source, re.M | re.S)

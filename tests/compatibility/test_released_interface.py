@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections import namedtuple
 
 import msgspec
@@ -14,6 +15,11 @@ from timeball.client import messages
 each_release = pytest.mark.parametrize(
     "release", recorded_releases.releases(), ids=lambda path: path.name
 )
+
+
+@functools.cache
+def current_facts(part: str) -> facts.Interface:
+    return server_interface.STATIC[part]()
 
 
 def test_at_least_one_release_interface_is_recorded():
@@ -59,7 +65,7 @@ def test_released_commands_routes_settings_and_stored_fields_still_exist(release
     released = recorded_releases.read(release, part)
     # These only read the leading fields of the state's records, which are listed themselves.
     released = {name: one for name, one in released.items() if not name.startswith("archive._")}
-    changes = facts.breaking_changes(released, server_interface.STATIC[part]())
+    changes = facts.breaking_changes(released, current_facts(part))
     assert not changes, "\n".join(changes)
 
 
