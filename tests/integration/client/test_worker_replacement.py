@@ -4,10 +4,9 @@ import pytest
 import pytest_asyncio
 
 from support import api_keys
-from support.real_clusters import RealCluster
 from support.tasks.worker_programs import open_project
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 TASKS = """\
 import os, subprocess, time
@@ -34,18 +33,11 @@ async def block():
 WORKER = "worker tasks --api-key-file worker.key --ca-file ca.pem"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("secure")
-    async with RealCluster.in_directory(directory, names=("a",)) as started:
-        yield started
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def project(tmp_path, cluster):
-    async with open_project(tmp_path, cluster.urls) as project:
-        (tmp_path / "worker.key").write_text(api_keys.WORKER.secret)
-        (tmp_path / "ca.pem").write_bytes(cluster.ca_file.read_bytes())
+@pytest_asyncio.fixture(loop_scope="session")
+async def project(tmp_path, shared_cluster):
+    (tmp_path / "worker.key").write_text(api_keys.WORKER.secret)
+    (tmp_path / "ca.pem").write_bytes(shared_cluster.ca_file.read_bytes())
+    async with open_project(tmp_path, shared_cluster.urls) as project:
         project.write(TASKS)
         yield project
 
