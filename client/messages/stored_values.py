@@ -2,6 +2,10 @@
 
 A reference is the map `{"$stored": MARK + SHA-256 of the value, "$bytes": size}`. Its `$stored` is
 binary, so no JSON document and no argument of a task can be one.
+
+A result or raw payload of that shape is wrapped, and unwrapped by its reader. A node gives a
+reference only to a worker that says it can load one, because no shape of a reference would stop a
+raw handler.
 """
 
 from __future__ import annotations

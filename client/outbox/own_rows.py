@@ -1,6 +1,11 @@
 """Sends the rows of this process as soon as their transactions end, ahead of the relay's next poll.
 
 This only saves time. The relay sends whatever is left here, for whatever reason.
+
+The rows are read from the database like any others, so a rollback needs no special care. Sending
+stops at the first row of another process, which keeps the order, and then leaves a busy outbox to
+the relay for a while. A relay's name ends with a hash of its node URLs, so this never sends to
+another cluster.
 """
 
 from __future__ import annotations

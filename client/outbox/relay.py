@@ -1,4 +1,8 @@
-"""The thread in which a worker relays an outbox. It outlasts outages of either server."""
+"""The thread in which a worker relays an outbox. It outlasts outages of either server.
+
+A lease in the database lets one relay work at a time, only to save work. A relay polls more often
+while rows arrive.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""Changes named schedules through an outbox, and keeps direct changes behind those in it."""
+"""Changes named schedules through an outbox, and keeps direct changes behind those in it.
+
+A row's receipt rules out a repeat. Three more rules keep a late row from undoing a newer change:
+
+1. A row is stale until the previous one with its name has a receipt, and a refused one is never
+   sent again.
+2. A row carries the job and version that its writer saw. It is refused unless the schedule is still
+   at those, or is as other rows have left it. Once the cluster has forgotten the latter, it
+   refuses. A row that was written while the cluster was unreachable has seen nothing, and is
+   exempt.
+3. A direct `put_schedule` or `delete_schedule` first sends the name's pending rows, and drops and
+   releases any that remain. Rule 2 cannot see a direct delete of a schedule that does not exist
+   yet.
+"""
 
 from __future__ import annotations
 

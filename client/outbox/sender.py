@@ -1,4 +1,13 @@
-"""Turns committed rows into jobs, each exactly once. Decision 0038 has the argument."""
+"""Turns committed rows into jobs, each exactly once.
+
+`cluster/state/features/outbox.py` has the rules and the proof. A row passes through `done` after
+its receipt is released, so a relay that dies earlier leaves the release to the next. Only dropping
+a database with unreleased rows leaks their receipts.
+
+Every relay sends the oldest pending rows first, so the jobs of one connection and queue keep their
+order. Debouncing needs that even when a row finds no room, so a debounced row is stale until the
+previous one with its key has a receipt.
+"""
 
 from __future__ import annotations
 

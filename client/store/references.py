@@ -3,6 +3,8 @@
 A request is taken apart without decoding or copying its values. A task's call keeps its name and
 its small arguments, so that routing, search and masks work as before. Which arguments are moved
 depends only on the arguments and the settings, so a repeated submit has an equal payload.
+
+The fields that debouncing compares are copied into the reference.
 """
 
 from __future__ import annotations

@@ -1,10 +1,31 @@
-"""Decides which objects of a cluster are deleted. Decision 0044 has the argument.
+"""Decides which objects of a cluster are deleted. Decision 0044 has the alternatives.
 
     uploaded ──keep──▶ expired ──found unused──▶ noted ──keep, and still unused──▶ deleted
                           ▲───────found in use─────┘
 
 `keep` is the longest of the uploaders' and the sweeper's. An expired copy is deleted at once if the
 cluster has a later copy of the same value, which is kept at least as long.
+
+Nothing is deleted early, because each risk has a rule:
+
+- A submit or report is in flight. A client sends a reference only while its copy has a quarter of
+  `keep` left, and else uploads again. The request ends within half of `keep`.
+- The same value is uploaded while a sweep deletes it. No name is written twice, and only a copy far
+  from its expiry is reused.
+- A replay moves a record from the archive to the state during the search. The node reads the
+  archive, then the state, then the newer rows as of that state. It reads whole records, before a
+  snapshot cuts them and after an archive has unpacked them.
+- A rerun copies a reference from a record that is just expiring. Every sweep during `keep` must
+  find the value unused.
+- An archive has a gap, or keeps less than another. Every member must respond, with a complete
+  archive.
+- Two clusters share a store, or a restored one runs beside its source. A sweep deletes only its own
+  cluster's copies, whose id derives from the founders' random ids.
+- A client's or the store's clock is wrong. Only the cluster's time is compared.
+
+Two assumptions remain. A client is not frozen for longer than `keep` between checking a copy and
+sending its request. And a value's only reference is not on its way from an expiring record to a new
+job at the moment of every sweep during `keep`.
 """
 
 from __future__ import annotations

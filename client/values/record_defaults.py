@@ -3,6 +3,14 @@
 A record is a dataclass, a struct, an attrs class, a named tuple or a Pydantic model. In a payload
 it has become a dict, which is recognised by having exactly the keys of a class that an annotation
 has named, or a list.
+
+A run stores the hash of all fields. If some have their defaults, it also stores the hash without
+them, and a hash of each. Two calls match if one only has more such fields. A hash never calls a
+`default_factory` other than an empty container's, so a replay accepts any value in such a new
+field.
+
+A declared schedule, and a call of an older worker, have one hash only. The worker then tries forms
+that lack fields. A schedule's form counts only if the task decodes it to the same arguments.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Gives an encoded set the same order in every process, so that equal values have equal digests."""
+"""Gives an encoded set the same order in every process, so that equal values have equal digests.
+
+A set of numbers keeps its order. A set without an annotation is not sorted if its items need type
+hints, as bytes do.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 An outage of the store holds up only the jobs that need it, and uses up no attempts. A job that has
 not started is postponed. One that has keeps its lease and waits, without its slot and its timeout.
+
+Any number of jobs may wait to start, and their leases would use up the queue's concurrency limit. A
+delivery is loaded whole before its handler starts, because a slow load during a replay would change
+the order of its branches. An outcome is uploaded before its report is queued, so an outage holds up
+no batch.
 """
 
 from __future__ import annotations

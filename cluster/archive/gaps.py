@@ -11,6 +11,10 @@ last gap, page by page, each at a moment when both archives are at the same log 
 
 Records that were evicted for lack of disk space are copied back in the same way, once there is
 space. Until then the node only gives up the part that no peer has either.
+
+Replays and purges are rows too. They travel with the gap, and a copied record is dropped if a later
+removal is known. A leader with a gap may have missed a replay, so it refuses to replay from its
+archive. An evicted range hides no replay, so its dead letters stay usable.
 """
 
 from __future__ import annotations

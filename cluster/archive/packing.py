@@ -4,6 +4,9 @@ Most executions differ only in their ids, times, payload, result, partition key 
 other fields are their *shape*. The row of a frequent shape is encoded once, by the records' own
 codec, with a hole for each of those values. Filling the holes is cheap, and gives a row that
 decodes like any other. The archive's process gets the rows as a `Pack`, which it never decodes.
+
+Failures, retries, steps, durable or recurring runs, jobs with an idempotency key and large values
+travel as single rows.
 """
 
 # Compiled with mypyc.

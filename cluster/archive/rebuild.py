@@ -4,6 +4,11 @@ A repair of log time changes only a row's `finished_ms`. The times in its body a
 A rebuilt job refers to no execution: compiled records in a cycle would never be freed.
 
 The structs are part of archive schema 1: add fields only at the end.
+
+An ended workflow is a summary row followed by rows of steps, so retention, gap filling and backups
+treat it like any other record. These rows leave out payloads and scheduling state. A new field of a
+workflow needs a line in `WorkflowRecord` and one in `SummaryRecord`; both are filled by name.
+`tests/properties/test_record_round_trips.py` fails if a field is lost.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The actions take turns, and one step is in flight at a time. After each step the runner pauses for
 as long as the step took, so it slows down when the cluster does.
+
+A move changes the job's queue in place, so that ids and result handles stay valid. A `Claim` does
+not name its queue, so the leader keeps a step's jobs from claims until the step is applied.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The compiled modules are current, are the ones that run, and avoid unsafe constructs.
 
-mypyc changes the meaning of some constructs (docs/decisions/0022).
+mypyc changes the meaning of some constructs (docs/internals/compiled-core.md).
 """
 
 from __future__ import annotations

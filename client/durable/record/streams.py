@@ -5,6 +5,9 @@ One append is in flight, so a lone item waits for nothing and batches grow with 
     source       who writes                          in a later run
     "name"       the function of that checkpoint     discarded if the function runs again or fails
     "$name"      the task, after that durable call   its repeats are skipped; see `repeats`
+
+If a checkpoint's call fails, its items are discarded only when the task stores something else, so a
+dead letter keeps them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 An endpoint declares whether it is audited (`Endpoint.audit`), and `ApiCall.propose` does the rest.
 An entry shows the values of `_SHOWN` fields of the request's body, and only the names of all
 others. So a field that is added later cannot bring a secret into the log.
+
+Changes of members and repairs of time are not operations of a request, so their entry follows them,
+before the response. The entry of a person's claim follows its lease too, but the response does not
+wait for it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 `jsonschema-rs` checks the standard keywords. If a Python worker wrote the schema, a second pass
 follows it through the arguments, and parses each value as its `x-python` says.
+
+That pass is needed because JSON Schema's formats and patterns differ from Python's in both
+directions. As a keyword, `x-python` needs no feature level: an older node ignores it.
 """
 
 from __future__ import annotations

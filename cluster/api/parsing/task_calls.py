@@ -1,6 +1,10 @@
 """Turns a call of a declared task into the job that the task's own `enqueue` would send.
 
 It also derives the keys of a job again when its arguments are edited.
+
+The payload gets the task's sensitive names, so that a job stays masked after its task is gone. A
+job that is older than the declaration is not rewritten: reads and searches add the declared names
+to its payload.
 """
 
 from __future__ import annotations

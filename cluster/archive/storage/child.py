@@ -2,6 +2,10 @@
 
 Each message is a 32-bit length and MessagePack. The process ends when the node closes a socket or
 dies, at once: an unfinished transaction is rolled back by the next start.
+
+One thread writes and three read. In WAL mode a search never blocks a write. One reader serves only
+lookups by id. The second abandons a read that takes much CPU time, and the third then repeats it.
+So expensive reads wait only for each other, and no cost has to be estimated.
 """
 
 from __future__ import annotations

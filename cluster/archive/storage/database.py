@@ -1,4 +1,9 @@
-"""Opens the archive's file, and defines its tables and its progress record."""
+"""Opens the archive's file, and defines its tables and its progress record.
+
+`PRAGMA user_version` is the schema's version. `tests/compatibility/golden/` has recorded archives
+that every later release must read. Pieces for peers and backups contain rows, not pages, so they do
+not depend on the tables.
+"""
 
 from __future__ import annotations
 

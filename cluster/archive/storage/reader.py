@@ -1,4 +1,8 @@
-"""Answers the commands that read the archive. Each does a bounded amount of work."""
+"""Answers the commands that read the archive. Each does a bounded amount of work.
+
+A search walks the blocks of its rarest term, newest first, and returns a cursor when it has read
+its share of blocks.
+"""
 
 from __future__ import annotations
 

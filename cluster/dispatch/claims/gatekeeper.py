@@ -10,6 +10,10 @@ long after each lapse. A lane that has been sent back and forth between gates al
 from the more specific ones while it waits.
 
 A concurrency key makes no reservations, and neither does a limit's memory: see `wake_lines`.
+
+After priority, the lanes' most specific keys take turns, so one customer's old backlog does not get
+all of a shared limit. A waiting lane loses its turn only to a job that uses that gate. A cost that
+can never fit waits aside, and blocks no lane.
 """
 
 # Compiled with mypyc.

@@ -11,6 +11,14 @@ A worker takes a job if all of these hold:
 The last two depend on the other workers of the queue, including those that have scaled to zero.
 A claim gets an execution if its `offer` covers the execution's `needs`. `takes` compares the same
 two, so the slots, "drained" and the reports of stuck work agree with the claims.
+
+Tags alone cannot keep a draining version's claim from jobs that require none. So a pinned execution
+is filed under a task name of its own, and such a claim names only those and leftovers. Leftovers
+are counted by a scan on request, because an index by argument names would cost every job.
+
+A job's app travels in a header of its payload, which older nodes, relays and workers accept. The
+node moves it to the job's shared options, so it takes no memory per job and changes no idempotency
+fingerprint.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""How long a worker may keep a lease unstarted, so that limits apply to real starts."""
+"""How long a worker may keep a lease unstarted, so that limits apply to real starts.
+
+Workers prefetch jobs with limits, because short jobs would otherwise each wait for a commit. A
+window counts a lease up to a short time after its grant, and the worker releases one that has no
+slot by then. The reported start moves a cost to its real time. A job that is leased ahead counts
+from its due time. A hold or a pause recalls neither kind of lease, so its response waits until they
+have started.
+"""
 
 # Compiled with mypyc.
 

@@ -2,6 +2,11 @@
 
 The job keeps its id and its nominal time, which is that of the first submit, so every submit names
 the same execution. Only the due time moves.
+
+A moved job is *touched*, which makes the leader take it out of its wheel or ready queue.
+
+An idempotency key belongs to one submit. The key of a merged submit refers to the job that covers
+it. Keys are ordered by job id, so such a key takes an unused id.
 """
 
 # Compiled with mypyc.

@@ -8,6 +8,10 @@ turn. Otherwise the execution suspends, and its next lease is admitted together 
 
 A clean-up has a deadline, and may have to free what others wait for. So its lease uses only an
 `ACQUIRE` that the clean-up itself waits for.
+
+An execution takes one place of a key however often it acquires, so it cannot wait for itself. A
+suspended execution and an idle lease have no place. Each lease records what it took, because its
+job may be edited meanwhile.
 """
 
 # Compiled with mypyc.

@@ -1,4 +1,12 @@
-"""Records what each version of an app declares, so that a rollback needs none of its workers."""
+"""Records what each version of an app declares, so that a rollback needs none of its workers.
+
+Names such as commits have no order, so versions are ordered by their first declaration. A resume or
+`deploy apply` moves one to the front. A version gets its place even if its declarations have no
+room. While its name has no room either, only fingerprints decide.
+
+Only what is in effect, or what the caller may put into effect, is recorded, so a rollback gives a
+worker's key no further rights.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,12 @@
 """Adds the audit entry and the `admin_action` event of an operation, as part of applying it.
 
 An operation that changes nothing, such as a repeat or one that is refused, adds no entry.
+
+Each operation carries the leader's retention settings, because the cluster's settings have a fixed
+layout that older nodes hash and compare.
+
+A restore has two entries. Every node must compute the same restored state, so the first cannot have
+the present time. The new leader adds the second.
 """
 
 from __future__ import annotations

@@ -1,4 +1,26 @@
-"""Applies the content of an outbox row at most once. Decision 0038 has the argument."""
+"""Applies the content of an outbox row at most once. Decision 0038 has the reasons.
+
+Each row has a random key, for which the entry that creates its job stores a *receipt*.
+
+1. A row whose key has a receipt creates nothing, and gets the first result.
+2. A receipt is held until a relay releases it. Neither time nor a lack of memory removes it.
+3. A relay releases only keys that it has read as `sent` from the database, and a row never leaves
+   `sent` or `done` for `pending`.
+4. Each send carries `seen_index`, a log index that the relay had received *before* it read the rows
+   as pending.
+5. The cluster keeps the latest released receipts, each with the index of its release. It refuses a
+   row without a receipt as stale if it may have forgotten one that was released after `seen_index`,
+   or if `seen_index` is not in its log. The relay then reads again.
+
+At most one job: suppose a send creates a second. By rules 1 and 2, the first receipt was released
+and forgotten. By rule 3, that release came after the row was marked as sent, and so after this
+send's read. By rule 4, the index of the release is then above `seen_index`. So rule 5 refuses the
+send.
+
+At least one job: a committed row leaves `pending` only when the cluster has returned a receipt, or
+has refused the row for good, which is reported. A relay sees only committed rows, so a rollback
+leaves nothing.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ A key is stored only while it has an override, a lease, a hold, or a cost that s
 Keys have a share of the memory budget, so that they never keep jobs out. A limit may use what the
 others leave of the *pool*, and at least its equal part of a reserve. At `_NEW_KEYS_PCT` of that,
 the leader starts no job with a new key. The rest is for holds and for the windows of known keys.
+
+That bound need not be exact. Each entry forgets a bounded number of keys, so the leader proposes
+entries while new keys wait.
 """
 
 # Compiled with mypyc.

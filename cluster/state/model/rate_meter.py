@@ -5,6 +5,9 @@ a token bucket, stored as in ITU-T I.371 (the continuous-state leaky bucket). Ea
 `per_ms` to the charge, each millisecond of log time subtracts `executions`, and a cost is allowed
 while the charge stays within `burst` units. All arithmetic is in integers, so no rounding error
 accumulates.
+
+A key's meter is converted to a changed rate when it is next used, so a change costs the same for a
+million keys. A bucket gives back only what has not drained since it was taken.
 """
 
 # Compiled with mypyc.

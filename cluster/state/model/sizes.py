@@ -2,6 +2,9 @@
 
 Records are removed and refused by these sizes, so they are part of the replicated rules. The flat
 amounts are those of CPython's objects, rounded up.
+
+A job and an execution cache their sizes, so a change of state is an addition. The rest of the state
+is summed once per entry.
 """
 
 # Compiled with mypyc.

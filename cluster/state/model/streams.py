@@ -2,6 +2,10 @@
 
 Ids are never reused, and the items behind a removed one get new ids. A reader that knows its last
 id therefore finds how many of its items are left, however much it has missed (decision 0045).
+
+Items are packed into chunks, so a token costs little more than its bytes. A cut takes an id too. A
+reader's position is its last id and its length, so a node can also tell that it lags behind the
+reader. A reader that starts at the end carries the number of items that it has skipped.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A `Graph` is an immutable definition. A `Subgraph` is one run of a graph, with a list per property
 of its steps. A `Workflow` is a tree of subgraphs: the one that it was created with, and one for
 each step whose completion added steps.
+
+A step that has added steps stays *open* for its children until their subgraph has ended.
 """
 
 # Compiled with mypyc.

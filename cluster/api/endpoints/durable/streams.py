@@ -2,6 +2,8 @@
 
 Every node serves it from its own state or archive, under the same positions. As in the event
 stream, nothing is queued for a client: it gets the next part when it has received the previous one.
+
+The Python client reads from the leader, because followers learn of a commit later.
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Reconciles the schedules that code declares, by the rule of `precedence`.
 
 A job that was submitted for the same task stands in for the declared one, for as long as it exists.
+
+A declaration has a *fingerprint*, which the client computes from the job's definition and module.
+The record of a name's fingerprints outlives its job, so a removal is remembered. When the records
+are full, the oldest without a job makes room. A schedule file needs none, because it is applied
+once and on purpose.
+
+Equal code can have several fingerprints, because releases have computed them differently. A worker
+finds the stored one with dry runs, and declares under it, so the record stays valid for older
+workers. A node does the same for an older worker, unless its arguments are in the object store.
+
+A `submit` of a periodic task is sent as a declaration that only creates, so it cannot race with a
+worker's.
 """
 
 from __future__ import annotations

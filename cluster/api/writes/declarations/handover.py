@@ -2,6 +2,9 @@
 
 The version may have no worker. Each step compares with the state, so repeating the request
 completes a handover that a failover has interrupted. The caller holds `Services.versions_lock`.
+
+The leader does this and not the state machine, because a schedule needs calendar arithmetic. A
+missing record removes nothing, because the workers of some queues may not have started.
 """
 
 from __future__ import annotations

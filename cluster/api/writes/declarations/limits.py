@@ -1,4 +1,8 @@
-"""Reconciles the queues and named limits that code declares, by the rule of `precedence`."""
+"""Reconciles the queues and named limits that code declares, by the rule of `precedence`.
+
+The limits themselves take the place of a fingerprint. A declaration sets only those that no
+operator has overridden, because a rollback must not lift an emergency limit.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,10 @@ other, the first row that fits decides. One is *held* while its workers keep con
 | the one in effect is that of earlier or draining versions | at once |
 | it was in effect before, so it is an old worker's or a rollback | once the other is not held |
 | it is new code | at once |
+
+Confirmations are in the leader's memory and cost no log write. A new leader treats every
+declaration as just confirmed. A removal is held in the same way, by workers that serve the job's
+module and no longer declare it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Reconciles the tasks that code declares, by the rule of `precedence`.
 
 A declaration belongs to a queue and a name. That of an app's task moves with it to another queue.
+
+It needs only the role `work`, because it starts nothing.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A worker offers the tag `version:APP@VERSION`. The first lease of a job with the
 records the version of that app, and from then on the execution requires the tag. A child that names
 the same app has its parent's version from the start. A pin lasts through retries, suspensions and
 replays, because they all read the checkpoints that this version wrote.
+
+The pin is in the execution's table, because the runs of one schedule have different versions. A
+lease that is returned unstarted, or declined, takes its pin with it. The state checks draining too,
+because a claim may be bound before a drain, or before the restart that removes a pin.
 """
 
 from __future__ import annotations

@@ -8,6 +8,12 @@ way, and if that is not enough, the new ones are dropped.
 
 A parent has a copy of each stream that a child shares with it, among its own items. While the
 parent waits for the child, the entry that changes such a stream changes the copy too.
+
+The child's lease fences both. After a discard, the two are compared, which needs no further state.
+
+A streaming function may exceed its queue's limit with its items and its value, because nothing may
+wait for room with a lease. The excess is bounded, stays within the budget, and is no debt, so the
+argument in `overdraft` holds. The leader holds back further jobs of that task meanwhile.
 """
 
 from __future__ import annotations

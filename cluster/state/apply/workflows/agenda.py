@@ -7,6 +7,9 @@ ends adds a task.
 
 Each kind of task is a function that takes the items already done and a budget. It puts the task
 back at the head of the agenda if the budget ends first, and returns the rest of the budget.
+
+Within a workflow, tasks run strictly in order. A retry's pass over the steps therefore sees no step
+close, and needs no lock or version.
 """
 
 # Compiled with mypyc.

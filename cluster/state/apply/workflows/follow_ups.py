@@ -3,6 +3,9 @@
 The follow-ups and the success are one operation under one fencing token. Either all of them are
 applied or none is, so follow-ups exist exactly once for an accepted completion. They
 pass the checks of `jobs.create` once, together, before anything changes.
+
+A refusal ends the attempt. Rejecting only the report would leave the worker nothing to do but wait
+for its lease to expire.
 """
 
 # Compiled with mypyc.

@@ -2,6 +2,9 @@
 
 A graph that exceeds one entry is uploaded as a draft. A draft has no effect, so the operation that
 brings the last part creates everything or nothing. A refusal deletes the draft, and so does time.
+
+The leader sorts the steps so that parents come first, which makes a cycle impossible to write into
+the log. If it fails during an upload, the client repeats its request with a new draft.
 """
 
 # Compiled with mypyc.

@@ -4,6 +4,9 @@ No worker receives such an occurrence. The entry that creates its workflow also 
 workflow, whose id is the attempt's worker, and the entry that ends the workflow ends the attempt.
 The occurrence is therefore active for exactly as long as the whole run, and the rules for overlap,
 catch-up, pauses and dead letters apply to it unchanged.
+
+The steps are stored in the job's options, so they change atomically with the rest of its
+definition.
 """
 
 from __future__ import annotations

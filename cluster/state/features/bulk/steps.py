@@ -2,6 +2,9 @@
 
 The leader finds the matches and proposes them in steps. A step changes its executions and records
 the progress in one operation, so a new leader continues exactly where the last one stopped.
+
+The audit event is emitted when the action ends. An event at its start would have no counts, and the
+action's own events would push it out of the event log.
 """
 
 from __future__ import annotations

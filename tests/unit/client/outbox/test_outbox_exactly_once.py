@@ -1,4 +1,4 @@
-"""The rules of decision 0038, with relays that die or freeze at each step."""
+"""The rules of `state.features.outbox`, with relays that die or freeze at each step."""
 
 import pytest
 
