@@ -2,6 +2,8 @@
 
 The acquisitions `support/limits` and `support/limits 2` pay for `support/model` and
 `support/model 2`. Their keys and costs may use the task's arguments, and the name of the `model`.
+
+With the model as a key, a hold after a 429 need not stop a fallback.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A question is stored as short digests. They leave out what does not change the meaning of an answer:
 settings, descriptions, optional fields, unused tools, and tools' results, which are checkpoints.
 An answer that was stored without a question is accepted.
+
+A name does not say what an agent is, because most have none, or the same. The digests are a field
+of the stored value, so they cost no write.
 """
 
 from __future__ import annotations

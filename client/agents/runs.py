@@ -3,6 +3,9 @@
 New code may reject a stored answer that the old code accepted, or the reverse. The run would then
 end with another result, to which the task would apply an approval of the first one. So a replay
 that leaves out a stored answer is reported, and a run that has ended makes no new call.
+
+A passive scope surrounds the run, and an ordinary one each tool call. The job can then suspend
+although the framework's helper tasks are alive.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """Declares the records that Timeball stores among a task's checkpoints, and says them in words.
 
 Their names start with "$", which the name of a durable call cannot. A constant that ends in "-" is
-a prefix. They are stored, so none may change. Decision 0043 says how a replay uses them.
+a prefix. They are stored, so none may change.
 The state machine cannot import this module, and repeats the names on which it acts.
+
+They are values and not new states, so that any client can list them. The module that writes a
+record says how a replay uses it.
 """
 
 from __future__ import annotations

@@ -2,11 +2,6 @@
 
 The confirmations keep an older worker from undoing a change (decision 0033). They write nothing to
 the cluster's log.
-
-An `App` declares under the module names `APP/MODULE`. A process may import only some of them, so it
-cannot vouch for the whole app. It asks once which of the app's modules have declarations (`APP/*`),
-and also vouches for those that no longer exist. The same request finds out whether a task's alias
-still has a job; if so, the task is declared under that name.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A request is a message, and its reply is a value that names that message. `ask` is three calls: it
 sends with the key of a checkpoint, waits until the cluster has an outcome, and stores that.
 The cluster keeps a copy of the reply for the asker, until the last call drops it.
+
+A task ends on an empty inbox by closing it, in the entry that finds it empty. A completion with
+that condition would have to take back a return, after the task's hooks and `finally` blocks have
+run.
 """
 
 from __future__ import annotations

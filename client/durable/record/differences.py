@@ -13,6 +13,9 @@ A run without a digest, as from an earlier release, goes on for the same reason.
 
 New code stores its digest only once it has replayed the stored calls. Otherwise the retry of a
 refused attempt would take that code for the run's own.
+
+A wrong digest only exchanges a refusal and a warning. Only runs that receive, run agents or number
+their calls store one.
 """
 
 from __future__ import annotations

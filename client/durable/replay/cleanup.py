@@ -1,4 +1,13 @@
-"""Cancels the replay of a cancelled execution at the point from which it can clean up."""
+"""Cancels the replay of a cancelled execution at the point from which it can clean up.
+
+The replay is cancelled when one branch has reached its place and the others rest. If they may be
+working, it first waits a while, and longer if stored calls are still to be made. If no branch
+reaches its place, it is cancelled when a quarter of the clean-up's time is left. Cancelling sooner
+would skip the `finally` blocks that a slow replay has yet to enter.
+
+A running task learns of a cancellation from the result of a write, because a heartbeat would arrive
+after its next step has begun.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,10 @@ call is named after that call, and is fired early if the stored one of that name
 library that set it then cancels the call as it did the first time; nothing here knows how.
 That name is a guess, which a deploy can change, so a limit that starts over causes a warning. The
 timer of a `run.timeout` is *declared*: it brings its own name (see `time_limits`).
+
+Only a wait stores the deadline of an undeclared timer: around a checkpoint, each retry must get the
+full time. A replay gives up on a stored expiry whose timer it does not set again. If that timer had
+cancelled a call, giving up fails the job, so the replay waits much longer first.
 """
 
 from __future__ import annotations

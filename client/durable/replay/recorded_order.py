@@ -9,6 +9,9 @@ whose place in the table is uncertain because a write had to be repeated.
 
 An outcome that precedes `$order` has no recorded place. It overlapped no other, or its worker did
 not record any order.
+
+A fan-out of checkpoints thus costs one more write, and calls that never overlap cost none. `end_ms`
+is not this order, because the worker learns of a message later than the cluster does.
 """
 
 from __future__ import annotations

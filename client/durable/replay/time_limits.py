@@ -9,6 +9,12 @@ its message arrives, even if the task makes the call only later. An async block 
 cancelled through a timer, like a limit of asyncio (see `interruptions`). Nothing can interrupt a
 thread, so there a late call raises `Expired`, which unwinds to the block. A cancellation misses the
 tasks that the block does not await, as with `as_completed`, so their waits are cancelled here.
+
+A replay expires only after it has made the calls that the block had made, so the task sees the same
+state. It waits for those for at most `_CATCH_UP_S`, and not once the whole block is in calls. Among
+concurrent calls it gives up shortly after the time that the earlier run took, because slow work
+cannot be told from an `Event` that nothing sets. A limit costs two writes for a block that finishes
+in time.
 """
 
 from __future__ import annotations

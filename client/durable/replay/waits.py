@@ -10,6 +10,10 @@ An outcome also parks until it is released; see `sequencer`.
 In a stopping worker, a paused execution or a queue that is short of room, a checkpoint waits
 likewise instead of starting (a *handover*). The run then suspends as soon as no call is in flight,
 and is due again.
+
+Suspending and resuming cost two more commits and a replay, which is too much for a pause of a
+second. A sleep that stays is stored first, so a crash keeps its end. It stays only where holding
+the lease cannot block or fail anything.
 """
 
 from __future__ import annotations

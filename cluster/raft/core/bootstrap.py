@@ -13,6 +13,11 @@ data, so starting a new cluster loses nothing. The member stores that set (the *
 a voter, and sends the set to the others. A founder that learns of this late has taken part in
 nothing meanwhile, so it may become a voter at any time.
 
+In detail, let T be the time of the earliest report. Every disk existed by T, because the sender had
+seen it, and was still blank at T, because each said so at T or later. A member stores the founders
+before it announces that it is a voter, so the change is atomic. A founder that has lost its disk
+since is not among them, and joins instead.
+
 Restore: a node that was restored from a backup is blank, but holds a snapshot and knows its
 *origin*. It bootstraps only with, and joins only, nodes of the same origin. Their logs all begin
 with that snapshot.

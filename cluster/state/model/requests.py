@@ -1,4 +1,8 @@
-"""What has become of a request, and which replies outlast a restart."""
+"""What has become of a request, and which replies outlast a restart.
+
+A restart keeps the latest replies as checkpoints that are not delivered. "Unanswered" is not
+stored: it follows from the end or the restart.
+"""
 
 from __future__ import annotations
 

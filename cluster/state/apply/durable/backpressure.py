@@ -5,6 +5,13 @@ without a lease. Each shortage is listed for the leader, which delivers the exec
 `capacity` says that it has room.
 
 Below the feature level `DRAINING_BUDGET`, only the whole budget limits work in progress.
+
+One child at a time counts as work in progress, and so does a message that a receive waits for. That
+child is exempt from `max_pending`, because waiting parents may be what fills it. Further children,
+and messages that nothing waits for, are new work.
+
+The leader's part is not replicated. After a failover, each waiting execution may run once more
+before it is held back again.
 """
 
 from __future__ import annotations

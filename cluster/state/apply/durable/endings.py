@@ -2,6 +2,9 @@
 
 A child's outcome is copied into its parent's checkpoint in the entry that ends it, so retention may
 remove the child at any time. Nothing here recurses: children are only marked for cancellation.
+
+Each entry cancels a bounded number of them, so a tree of any size stalls no node. The children of a
+parent that succeeds, dies or restarts go on.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 What an execution stores beyond the limit is its debt, which ends with it. The debts of a queue
 share its margin. When that is used up, one execution *holds the overdraft*: it may fill its table.
 A child holds it together with its ancestors, which wait for it. If the holders do not end, the
-leader adds others (`let_through`). Decision 0043 argues why this always drains.
+leader adds others (`let_through`). Decision 0043 has the alternatives.
 
 Invariants of `store.durable`, after every operation:
 
@@ -25,6 +25,34 @@ and have never waited.
     B tries 50 kB        80          60           40          A      refused: B suspends
     A ends                -          60           40
     B stores 50 kB        -         110          100          B      if the queue is still full
+
+A full cluster drains, by three rules.
+
+1. Some execution can always grow to its end. A holder keeps its right while it is suspended. Its
+   debt ends with it, so the next holder finds what it found.
+2. A holder never waits for the overdraft of another. A child takes it in the queue of its topmost
+   ancestor, and each holder lends it to one child at a time, so calls between queues form no cycle.
+   Beyond the budget, all debts together get room for the largest table, and the oldest holder gets
+   as much again.
+3. Nothing waits for room with a lease. A refused execution suspends, and the leader ends the lease
+   of a worker that repeats the write instead. So the holder gets a slot, and the concurrency limits
+   that it needs. The leader holds back only a refused execution and new ones of its task. It
+   delivers all others, because they may end without growing.
+
+By 1 and 2 a holder's writes are accepted, and by 3 it runs. If every task ends when it gets its
+room and its messages, each holder ends, and by induction all accepted work does. Workflows follow
+the same plan: the results of a queue's oldest workflow never wait.
+
+A holder may sleep for days. Two reserves keep it from blocking work that is nearly done: small
+writes have a second margin, and an execution that has a wait behind it may be a second holder. A
+step of the oldest workflow may be a third, because holders may wait for that workflow. For the same
+reason, holders that wait for other jobs or for replies do not keep the overdraft from a job that is
+awaited or asked. Debts do not count against the new work of other queues.
+
+The argument has three limits. If many jobs of one task must all start before any can end, the last
+resort takes days: no rule can both bound memory and finish such work. One chain of calls whose debt
+would exceed all this room waits until the budget is raised. And follow-ups can multiply without
+end, so they wait while their queue's excess would be more than the cluster has left.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Its outcome is copied in the entry that ends it. The job knows nothing of its waiters: the store
 derives them from the tables of unfinished executions.
+
+Such a call names its job in another field than a child, so no rule for children reaches it. A
+waiter without room for the result loses its wait, and asks again when it has room.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A suspended execution is scheduled, and due at the earliest deadline that it waits for. It is never
 leased ahead, so its claim can settle that deadline by log time.
+
+A sleep therefore ends one commit after its time. Without a deadline the execution is due in the
+year 9999, which costs nothing in the time buckets.
 """
 
 from __future__ import annotations
