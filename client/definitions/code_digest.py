@@ -246,7 +246,8 @@ def _global_paths(statement: ast.stmt) -> Iterator[Path]:
         node, local = pending.pop()
         attributes: list[str] = []
         while isinstance(node, ast.Attribute):
-            node, attributes = node.value, [node.attr, *attributes]
+            attributes.insert(0, node.attr)
+            node = node.value
         if isinstance(node, ast.Name) and node.id not in local:
             yield node.id, *attributes
         inner = local | _variables_of(node) if isinstance(node, _SCOPES) else local

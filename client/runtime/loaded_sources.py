@@ -129,9 +129,9 @@ def _read(name: str, packages: frozenset[str] | set[str]) -> Source | None:
         if not isinstance(file, str):
             return Source("", name, b"") if is_package else None
         if _belongs(name, file, packages) and Path(file).suffix in (".py", ""):
-            is_zipped = isinstance(loader, zipimporter)
-            text = loader.get_data(file) if is_zipped else Path(file).read_bytes()
-            return Source(file, package, text)
+            if isinstance(loader, zipimporter):
+                return Source(file, package, loader.get_data(file))
+            return Source(file, package, Path(file).read_bytes())
     return None
 
 
