@@ -19,7 +19,7 @@ READS = re.compile(
     r"|inspect\.(stack|trace|\w*(frame|closure|source|locals)\w*)|asyncio\.\w+_call_graph"
 )
 PATCHES = re.compile(
-    r"set_task_factory|setLogRecordFactory|meta_path|register_at_fork|execute_wrappers?"
+    r"set_task_factory|setLogRecordFactory|meta_path|register_at_fork|execute_wrappers?|event_hooks"
     r"|event\.listen\w*|signal\.signal|sys\.(set\w+|addaudithook)|threading\.set\w+|=.+"
 )
 PRIVATE = re.compile(r"_(?!timeball_|replace$|asdict$|fields$|field_defaults$)[a-z]\w*")
