@@ -188,8 +188,9 @@ def pytest_collection_modifyitems(config, items):
         tier = tier_of(name, bool(item.get_closest_marker("slow")))
         (kept if tier in tiers and group_of(name, PHASES) in phases else others).append(item)
         for reason, prefixes in NEEDS_LINUX.items():
-            if sys.platform != "linux" and name.startswith(tuple(prefixes)):
-                item.add_marker(pytest.mark.skip(reason=f"needs Linux: it {reason}"))
+            if name.startswith(tuple(prefixes)):
+                why = f"needs Linux: it {reason}"
+                item.add_marker(pytest.mark.skipif(sys.platform != "linux", reason=why))
     config.hook.pytest_deselected(items=others)
     items[:] = kept if "virtual" in phases else _in_order_of_files(kept)
 
