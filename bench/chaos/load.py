@@ -33,6 +33,7 @@ from timeball.client.errors import (
 from timeball.client.messages import (
     After,
     At,
+    Claimed,
     Cron,
     Every,
     ExecutionList,
@@ -49,6 +50,9 @@ READERS = 2
 LEASE_MS = 2_000
 ZOMBIE_LEASE_MS = 1_000
 ZOMBIE_HOLDS_S = (1.2, 2.5)
+REPEAT_HOLD_S = 5.0
+"""How long the jobs of a repeated claim run. No follower is frozen for longer."""
+REPEAT_LEASE_MS = 10_000
 AHEAD_MS = 8_000
 """Maximum delay from a job's creation to its due time. It exceeds most outages."""
 FAR_MS = 3_600_000
@@ -191,11 +195,36 @@ async def _claim_and_complete(
     client: RecordingClient, claim: dict[str, Any], hold_s: float
 ) -> None:
     try:
-        claimed = await client.claim(**claim)
-        await asyncio.sleep(hold_s)
-        await client.complete([Success(one.execution_id, one.token) for one in claimed.executions])
+        await _run(client, await client.claim(**claim), hold_s)
     except TimeballError:  # the node is gone or knows no leader; the request is recorded as sent
         await asyncio.sleep(REST_S)
+
+
+async def repeater(
+    own: RecordingClient, others: RecordingClient, name: str, stop: asyncio.Event
+) -> None:
+    """Wait for jobs at one node, and repeat each claim that fails there at the `others`.
+
+    So a follower that is frozen is always forwarding a claim. The jobs of the repeat still run when
+    that follower goes on, and finds that its client has left.
+    """
+    while not stop.is_set():
+        claim: dict[str, Any] = {"worker": name, "wait_ms": 500, "lease_ms": REPEAT_LEASE_MS}
+        claim["request_id"] = own.new_request_id()
+        try:
+            claimed = await own.claim(**claim)
+        except TimeballError:
+            await _claim_and_complete(others, claim, REPEAT_HOLD_S)
+        else:
+            with suppress(TimeballError):
+                await _run(others, claimed, 0)
+
+
+async def _run(client: RecordingClient, claimed: Claimed, hold_s: float) -> None:
+    for delivery in claimed.executions:
+        client.record_start(delivery)
+    await asyncio.sleep(hold_s)
+    await client.complete([Success(one.execution_id, one.token) for one in claimed.executions])
 
 
 async def disrupt_workers(workers: WorkerPool, rng: random.Random, stop: asyncio.Event) -> None:

@@ -23,6 +23,7 @@ from timeball.bench.harness.polling import Nodes
 from timeball.bench.harness.probes import memory_cap, scrape
 from timeball.bench.verify.checkers import Finding, check
 from timeball.bench.verify.history import wall_clock_us
+from timeball.bench.verify.repeats import check_repeats
 from timeball.bench.verify.run import Run
 from timeball.client.messages import FoundExecution
 from timeball.cluster.dev.timeouts import WaitTimedOut
@@ -105,8 +106,17 @@ class MixedRound(Round):
         for workers in (self._workers, self._feature_workers):
             parts.append(load.disrupt_workers(workers, self._child(), stop))
         if self._mix.has_faults:
-            parts += await self._sidecars(stop)
+            parts += await self._sidecars(stop) + await self._repeaters(stop)
         return parts + self._features.parts(stop) + await self._recorded_parts(answer_ms, stop)
+
+    async def _repeaters(self, stop: asyncio.Event) -> list[Part]:
+        client, urls = self._runner.recording_client, self._cluster.client_urls
+        parts = []
+        for name, url in self._cluster.client_urls_by_name.items():
+            own = await client([url], timeout_ms=load.SIDECAR_TIMEOUT_MS)
+            others = await client([one for one in urls if one != url], timeout_ms=load.TIMEOUT_MS)
+            parts.append(load.repeater(own, others, f"repeater-{name}", stop))
+        return parts
 
     async def _recorded_parts(self, answer_ms: int, stop: asyncio.Event) -> list[Part]:
         runner, urls = self._runner, self._cluster.client_urls
@@ -166,7 +176,8 @@ class MixedRound(Round):
 
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the general invariants and those for runs with faults, and add the audit."""
-        return check(run) | RULES.check(run) | dict(sorted(self._expected.findings.items()))
+        general = check(run) | {"repeats": check_repeats(run.events)}
+        return general | RULES.check(run) | dict(sorted(self._expected.findings.items()))
 
     def _child(self) -> random.Random:
         return random.Random(self._rng.random())

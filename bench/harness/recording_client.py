@@ -11,15 +11,17 @@ from timeball.bench.verify.history import (
     Delivered,
     HandlerStarted,
     JobAcknowledged,
+    LeasePromised,
     Recorder,
     ReplayAcknowledged,
     ReportAnswered,
     ReportKind,
     ReportSent,
+    promised_ms,
 )
 from timeball.client import ExecutionContext, messages
 from timeball.client.api.client import Client
-from timeball.client.messages import Failure, Hold, NewJob, Success
+from timeball.client.messages import Failure, Hold, NewJob, Success, Suspension
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import HttpCall, encode_request
 
@@ -27,6 +29,11 @@ QUICK = Backoff(base_ms=20, cap_ms=150)
 """Short retry delays, so that the demo finds the next leader quickly."""
 APPLICATION_DEFAULTS: dict[str, Any] = {"attempt_timeout_ms": 5_000, "backoff": None}
 """The options for the timeouts and retry delays that an application gets."""
+
+
+_first_sent_us: dict[str, int] = {}
+"""First send time of each claim that has had no response, by request id. Any client of this
+process may repeat it."""
 
 
 class JobRefused(RuntimeError):
@@ -56,8 +63,6 @@ class RecordingClient(Client):
         self.recorder = recorder
         self._name = name or recorder.source
         self._requests = 0
-        self._first_sent_us: dict[str, int] = {}
-        """First send time of each claim that has had no response, by request id."""
 
     def name_request(self) -> str:
         """A new request id, for a `submit` that may have to be repeated."""
@@ -140,10 +145,10 @@ class RecordingClient(Client):
         """
         sent_us, request_id = self.recorder.clock_us(), options.get("request_id")
         if request_id is not None:  # otherwise it cannot be retried
-            sent_us = self._first_sent_us.setdefault(request_id, sent_us)
+            sent_us = _first_sent_us.setdefault(request_id, sent_us)
         claimed = await super().claim(**options)
         if request_id is not None:
-            self._first_sent_us.pop(request_id, None)
+            _first_sent_us.pop(request_id, None)
         received_us = self.recorder.clock_us()
         for delivery in claimed.executions:
             self.recorder.record(
@@ -159,9 +164,23 @@ class RecordingClient(Client):
                     wait_ms=max(0, delivery.due_ms - claimed.now_ms) if claimed.now_ms else 0,
                 )
             )
+            began_us = max(sent_us, delivery.due_ms * 1000)
+            until_us = began_us + promised_ms(delivery.lease_ms, delivery.timeout_ms) * 1000
+            self.recorder.record(LeasePromised(token=delivery.token, until_us=until_us))
         return claimed
 
-    def record_start(self, context: ExecutionContext, label: str = "") -> None:
+    async def heartbeat(
+        self, items: Sequence[Hold | messages.Beat], **options: Any
+    ) -> list[messages.Heartbeat]:
+        """Extend leases, and record until when."""
+        sent_us = self.recorder.clock_us()
+        results = await super().heartbeat(items, **options)
+        for item, result in zip(items, results, strict=True):
+            until_us = sent_us + result.lease_remaining_ms * 1000
+            self.recorder.record(LeasePromised(token=item.token, until_us=until_us))
+        return results
+
+    def record_start(self, context: ExecutionContext | messages.Delivery, label: str = "") -> None:
         """Record that a handler has started."""
         self.recorder.record(
             HandlerStarted(execution_id=context.execution_id, token=context.token, label=label)
@@ -179,10 +198,14 @@ class RecordingClient(Client):
         """Release executions, recording both the request and the response."""
         return await self._recorded("release", items, super().release(items, **options))
 
+    async def suspend(self, items: Sequence[Suspension], **options: Any) -> list[messages.Report]:
+        """Suspend executions, recording both the request and the response."""
+        return await self._recorded("suspend", items, super().suspend(items, **options))
+
     async def _recorded(
         self,
         kind: ReportKind,
-        items: Sequence[Hold | Success | Failure],
+        items: Sequence[Hold | Success | Failure | Suspension],
         request: Awaitable[list[messages.Report]],
     ) -> list[messages.Report]:
         sent_us = self.recorder.clock_us()

@@ -35,7 +35,7 @@ HISTORY_SUFFIX = ".history.jsonl"
 MAX_LINE_BYTES = 256 * 1024
 """The longest line of a history; a payload never gets into it, so lines are short."""
 
-ReportKind = Literal["start", "complete", "fail", "release"]
+ReportKind = Literal["start", "complete", "fail", "release", "suspend"]
 Signal = Literal["start", "kill", "stop", "continue", "terminate"]
 
 
@@ -110,6 +110,18 @@ class Delivered(Event, frozen=True, kw_only=True, tag="delivered"):
     def startable_us(self) -> int:
         """When the worker was allowed to start it."""
         return self.at_us + self.wait_ms * 1000
+
+
+class LeasePromised(Event, frozen=True, kw_only=True, tag="lease_promised"):
+    """A delivery or a heartbeat told a worker that its lease lasts at least until `until_us`."""
+
+    token: int
+    until_us: int
+
+
+def promised_ms(lease_ms: int, timeout_ms: int) -> int:
+    """Return for how long a lease is certain. The attempt's timeout, if any, may end it sooner."""
+    return min(lease_ms, timeout_ms or lease_ms)
 
 
 class HandlerStarted(Event, frozen=True, kw_only=True, tag="handler_started"):

@@ -1,0 +1,61 @@
+"""The rule `repeats` accepts a further start only after one of its causes."""
+
+from __future__ import annotations
+
+import pytest
+
+from timeball.bench.verify.history import (
+    Event,
+    HandlerStarted,
+    LeasePromised,
+    ProcessSignalled,
+    ReportSent,
+)
+from timeball.bench.verify.repeats import check_repeats
+
+SECOND = 1_000_000
+
+
+def violations(again_s: int, *others: Event) -> list[str]:
+    """The first holder starts at 1 s with a lease until 10 s, and another starts at `again_s`."""
+    finding = check_repeats(
+        [
+            LeasePromised(token=1, until_us=10 * SECOND),
+            HandlerStarted(at_us=SECOND, source="first", execution_id="e", token=1),
+            HandlerStarted(at_us=again_s * SECOND, source="second", execution_id="e", token=2),
+            *others,
+        ]
+    )
+    assert finding.examined == 1
+    return [str(violation) for violation in finding.violations]
+
+
+def report(kind, at_s: int, token: int = 1) -> ReportSent:
+    return ReportSent(at_us=at_s * SECOND, kind=kind, execution_id="e", token=token)
+
+
+def signal(what, at_s: int, process: str = "first") -> ProcessSignalled:
+    return ProcessSignalled(at_us=at_s * SECOND, process=process, signal=what)
+
+
+@pytest.mark.parametrize(
+    "cause", [report("fail", 4), report("release", 4), report("suspend", 4), signal("kill", 4)]
+)
+def test_start_is_allowed_after_the_earlier_holder_has_left_but_not_before(cause: Event):
+    assert violations(5, cause) == []
+    (violation,) = violations(3, cause)
+    assert violation.startswith("repeats: e: second started it with token 2")
+
+
+@pytest.mark.parametrize(
+    "other",
+    [report("complete", 4), report("fail", 4, token=2), signal("stop", 4), signal("kill", 4, "x")],
+)
+def test_other_events_are_no_cause_for_a_start(other: Event):
+    assert violations(5, other)
+
+
+def test_start_is_allowed_once_the_lease_with_its_extensions_has_run_out():
+    assert violations(9)
+    assert violations(10) == []
+    assert violations(10, LeasePromised(token=1, until_us=12 * SECOND))
