@@ -370,7 +370,8 @@ async def echo(world: int) -> None:
         await request.reply(request.value)
 
 
-@task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
+# A fault stands for a deploy although no code changes, so every difference must be refused.
+@task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10), strict_replay=True)
 async def interpret(number: int) -> dict[str, object]:
     world, run = WORLDS[number], current_execution()
     world.begin_run(run)
