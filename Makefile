@@ -235,6 +235,7 @@ screenshot: $(TOOLS)
 test-upgrade: $(TOOLS) core-0
 	$(SCRIPT) -P tests/compatibility/digests/upgrade.py
 	$(SCRIPT) -m compatibility.released_tests.run
+	$(SCRIPT) -m compatibility.suspended.runs downgrade
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0
