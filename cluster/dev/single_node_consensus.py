@@ -54,6 +54,9 @@ class SingleNodeConsensus:
 
     known_commit_index = commit_index
 
+    def may_be_deposed(self) -> bool:
+        return False
+
     def peers(self) -> list[PeerStatus]:
         return []
 

@@ -10,6 +10,8 @@ MAX_ENTRY_WEIGHT = 4096
 MIN_SECRET_BYTES = 16
 
 ELECTION_MIN_S = 0.4
+BROKEN_LINK_MIN_S = 0.08
+"""No member runs for election sooner after it has heard its leader, whatever its settings."""
 MAX_PING_INTERVAL_S = 0.75
 """It does not grow with `idle_timeout_s`, because a peer may have a shorter one."""
 
@@ -36,7 +38,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     election_max_s: float = 0.8
     """A follower starts an election after a random silence between these two."""
 
-    broken_link_min_s: float = 0.08
+    broken_link_min_s: float = BROKEN_LINK_MIN_S
     broken_link_max_s: float = 0.32
     """The election timeout after the connection to the leader breaks: its process has likely died.
 

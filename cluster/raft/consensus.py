@@ -366,6 +366,11 @@ class Consensus:
             return engine.leadership.has_quorum(self._clock())
         return engine.leader is not None and engine.timer.hears_leader(self._clock())
 
+    def may_be_deposed(self) -> bool:
+        """Return whether another member may lead; see `interface.Member`."""
+        leadership = self._running.leadership
+        return leadership is None or leadership.may_be_deposed(self._clock())
+
     def _peer_names(self) -> list[str]:
         return [name for name in self.members.names if name != self._name]
 

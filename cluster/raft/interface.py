@@ -287,6 +287,9 @@ class Member(Replica, Protocol):
     def waiting_reads(self) -> int:
         """The number of reads waiting for a read index or for entries to be applied."""
 
+    def may_be_deposed(self) -> bool:
+        """Return False if this node leads and has heard a majority too recently for an election."""
+
     async def start(self) -> None: ...
 
     async def stop(self) -> None: ...

@@ -220,6 +220,7 @@ class RaftGroup(StateObserver):
             replica=self.consensus,
             roster=self.roster,
             catch_up=catch_up.wait,
+            may_be_deposed=self.consensus.may_be_deposed,
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             cancel_waiters=self.cancel_waiters,

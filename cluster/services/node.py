@@ -122,6 +122,7 @@ class Services:
     forward: Callable[[Request], Awaitable[Response]] | None = None
     """Sends a write to the leader; see `Forwarder.forward`."""
     catch_up: Callable[[], Awaitable[None]] | None = None
+    may_be_deposed: Callable[[], bool] | None = None
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""
@@ -185,6 +186,11 @@ class Services:
     async def confirm_current(self) -> None:
         """Wait until the state includes every acknowledged write; raises like a strong read."""
         await self.replica.read(0, strong=True)
+
+    async def confirm_leadership(self) -> None:
+        """Raise like a strong read if another node may lead. Free while the followers respond."""
+        if self.may_be_deposed is not None and self.may_be_deposed():
+            await self.confirm_current()
 
     def require_level(self, needed: int, feature: str) -> None:
         """Raise Conflict if a member's release lacks a feature.

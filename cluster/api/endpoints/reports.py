@@ -263,7 +263,7 @@ async def heartbeat_executions(call: ApiCall) -> HandlerResult:
     items = call.body().items
     if call.is_large:
         await _pack_in_slices(call, [item.progress for item in items], messages.MAX_PROGRESS_BYTES)
-    results = _heartbeat(call, [item.execution_id for item in items], items, _IN_BATCH)
+    results = await _heartbeat(call, [item.execution_id for item in items], items, _IN_BATCH)
     return HandlerResult(messages.HeartbeatAnswers(results))
 
 
@@ -277,11 +277,14 @@ async def heartbeat_executions(call: ApiCall) -> HandlerResult:
     problems=(Conflict, LeaseLost),
 )
 async def heartbeat_execution(call: ApiCall) -> HandlerResult:
-    (result,) = _heartbeat(call, [call.request.parameters["execution_id"]], [call.body()], "")
+    ids = [call.request.parameters["execution_id"]]
+    (result,) = await _heartbeat(call, ids, [call.body()], "")
     return _single_result(result)
 
 
-def _heartbeat(call: ApiCall, ids: Ids, items: Items, prefix: str) -> list[messages.Heartbeat]:
+async def _heartbeat(
+    call: ApiCall, ids: Ids, items: Items, prefix: str
+) -> list[messages.Heartbeat]:
     dispatcher = call.services.dispatcher
     results: list[messages.Heartbeat] = []
     # Validate all items first, so that a bad one leaves every lease unchanged.
@@ -302,6 +305,8 @@ def _heartbeat(call: ApiCall, ids: Ids, items: Items, prefix: str) -> list[messa
                 *head, beat.wanted, reports, beat.cleans_up, beat.paused, beat.overdue
             )
         )
+    # A later leader counts each lease from its own start, so that must come after this heartbeat.
+    await call.services.confirm_leadership()
     return results
 
 

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
+from timeball.cluster.raft.config import BROKEN_LINK_MIN_S
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.flow_control import SendWindow
@@ -286,6 +287,11 @@ class Leadership:
             return now - self._progress[peer].last_response < timeout_s
 
         return self.majority(heard)
+
+    def may_be_deposed(self, now: float) -> bool:
+        """Return whether a majority has been silent for long enough to elect another leader."""
+        since = now - BROKEN_LINK_MIN_S
+        return not self.majority(lambda peer: self._progress[peer].last_response > since)
 
     def majority(self, counts: Callable[[str], bool]) -> bool:
         """Return whether this node and the voters for which `counts` is true form a majority."""

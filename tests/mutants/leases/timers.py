@@ -118,6 +118,14 @@ RULES = (
         ["test_active_lease_keeps_its_timeout_after_a_job_update"],
     ),
     Mutant(
+        "a-cut-off-leader-extends-leases",
+        "A leader that may have a successor promises no worker more time.",
+        "cluster/api/endpoints/reports.py::_heartbeat",
+        "await call.services.confirm_leadership()",
+        "pass",
+        ["test_a_cut_off_leader_promises_no_more_than_its_successor_grants"],
+    ),
+    Mutant(
         "a-restart-forgets-its-extension",
         "A lease that was extended for a restart keeps that time in the next process.",
         f"{LEASES}::LeaseTracker.hold",
