@@ -529,7 +529,7 @@ class ClaimMatcher:
     def _respond(self, waiter: Waiter, leases: list[Lease]) -> None:
         listeners = self._finish(waiter)
         for listener in listeners:
-            response = (listener.forward_id,)
+            response: tuple[str, ...] = (listener.forward_id,)  # one object for all leases
             for lease in leases:
                 lease.responses += response
                 lease.may_be_undelivered = False
