@@ -79,7 +79,7 @@ class Holds:
     def next_lapse_s(self) -> float:
         """Return in how many seconds a hold ends, unless it is confirmed again."""
         times_s = [at_s for subject, at_s in self._confirmed_s.items() if subject not in self.kept]
-        left_s = (at_s + HOLD_S - _now_s() for at_s in (self._since_s, *times_s))
+        left_s = [at_s + HOLD_S - _now_s() for at_s in (self._since_s, *times_s)]
         return min((each for each in left_s if each > 0), default=math.inf)
 
 
