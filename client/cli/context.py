@@ -67,6 +67,19 @@ class CliContext(NamedTuple):
         filters["page_size"] = min(limit, MAX_BATCH)
         return self.call(lambda client: take(listing(client, **filters), limit))
 
+    def collect_current(
+        self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
+    ) -> list[T]:
+        """Like `collect`, but from a node that has a leader. Warn if none has."""
+
+        async def request(client: Client) -> list[T]:
+            view = await client.cluster()  # the client then prefers such a node
+            if view.leader is None:
+                output.warn(f"node {view.node} reaches no leader, so this list may be out of date")
+            return await take(listing(client, page_size=min(limit, MAX_BATCH), **filters), limit)
+
+        return self.call(request)
+
     def show(self, response: T, render: Callable[[T], str]) -> None:
         """Print `response` as JSON if --json was given, and as `render` formats it otherwise."""
         click.echo(output.as_json(response) if self.as_json else render(response))

@@ -29,7 +29,7 @@ def queue() -> None:
 @with_reading_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
-    cli.show(cli.collect(Client.queues, limit, **read_options), _table)
+    cli.show(cli.collect_current(Client.queues, limit, **read_options), _table)
 
 
 @queue.command()

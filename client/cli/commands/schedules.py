@@ -58,7 +58,8 @@ schedule.add_command(
 def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
     """List recurring jobs by name, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
-    views = [masked(one) for one in cli.collect(Client.schedules, limit + 1, tag=tag, **filters)]
+    found = cli.collect_current(Client.schedules, limit + 1, tag=tag, **filters)
+    views = [masked(one) for one in found]
     cli.show(views[:limit], _schedules_table)
     if len(views) > limit:
         output.note(f"There are more than {limit:,}: raise --limit or add a filter.")

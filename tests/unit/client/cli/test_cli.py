@@ -423,3 +423,17 @@ def test_invalid_consistency_option_is_rejected_before_any_request() -> None:
         result = call("job", "get", "7", *words.split())
         assert result.exit_code == 2
         assert words.split()[0] in result.stderr
+
+
+@pytest.mark.parametrize("noun", ["queue", "schedule"])
+def test_list_comes_from_a_node_with_a_leader_or_warns(kit, noun) -> None:
+    path, page = f"/v1/{noun}s", {f"{noun}s": [], "cursor": None, "applied_index": 1}
+    with kit.serving() as cut_off, kit.serving() as led:
+        for peer, view in ((cut_off, {**CLUSTER, "leader": None}), (led, CLUSTER)):
+            peer.then("/v1/cluster", *[kit.Answer(200, view)] * 2)
+            peer.then(path, kit.Answer(200, page))
+        current = call(noun, "list", url=f"{cut_off.url},{led.url}")
+        assert (current.exit_code, len(led.to(path)), current.stderr) == (0, 1, "")
+        stale = call(noun, "list", url=cut_off.url)
+    assert stale.exit_code == 0
+    assert "node b reaches no leader, so this list may be out of date" in stale.stderr
