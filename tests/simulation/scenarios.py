@@ -40,7 +40,7 @@ from support.sim.clients import (
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.clients.task_programs import filling_program
-from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
+from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, STALL, Fault
 from support.sim.limits import Limits
 from support.sim.mixed import workload
 from support.sim.mixed.draws import Mix
@@ -155,6 +155,7 @@ BAD_WORKERS = Scenario(20, patches=[misbehaving(0.8)], workers=3, submitters=3)
 CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
 )
+STALLS = Scenario(10, *repeated(STALL, 1_000, 10, 900), workers=3, submitters=3)
 TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
 BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
 BAD_PATHS = Scenario(
@@ -293,6 +294,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "acks-before-sync": (BLACKOUTS, {"lost", "applied"}),
     "rewind-and-truncate": (BAD_PATHS, {"applied", "lost", "stuck", "failure"}),
     "stale-tokens-count": (BAD_WORKERS, {"stale_accepted", "lost", "double_accepted"}),
+    "follower-withdraws-the-whole-claim": (STALLS, {"repeats"}),
     "early-answers": (JOBS, {"early"}),
     "leases-never-end": (CRASHES, {"stuck"}),
     "followers-differ": (JOBS, {"digests", "replicas"}),

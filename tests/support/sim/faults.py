@@ -56,6 +56,8 @@ YEAR_MS = 365 * 86_400_000
 
 THROTTLE, LOSE_RESPONSES = LINK_FAULTS = ("throttle", "lose_responses")
 """One node's links get little bandwidth; writes lose their responses after they were served."""
+STALL = "stall_follower"
+"""A follower that is forwarding claims is stopped, at most until a repeated claim has got work."""
 BYTES_PER_S = (125_000_000, 1_250_000, 125_000)
 """The bandwidth of the links between nodes while they are not throttled."""
 
@@ -86,7 +88,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
-KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, LEAP, UPGRADE, *CHANGES, INTERRUPT)
+KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, STALL, LEAP, UPGRADE, *CHANGES, INTERRUPT)
 
 
 def draw_faults(
@@ -102,6 +104,7 @@ def draw_faults(
         kinds.pop("clock", None)
     faults = _random_faults(rng, kinds, names, length_ms)
     faults += _link_faults(seed, names, length_ms, only)
+    faults += _stalls(seed, length_ms, only)
     if not leaps:
         faults += _clock_jumps(seed, names, length_ms, only)
     skews_ms = [rng.choice([0, 0, -20, 35, -1_200, 2_500]) * ("clock" in kinds) for _ in names]
@@ -200,6 +203,19 @@ def _link_faults(seed: int, names: list[str], length_ms: int, only: Collection[s
             faults.append(Fault(at_ms, kind, who, "", for_ms, rng.choice(amounts)))
             at_ms += for_ms
     return faults
+
+
+def _stalls(seed: int, length_ms: int, only: Collection[str]) -> list[Fault]:
+    """In every second run, from a random stream of their own."""
+    rng = random.Random(f"{seed}/{STALL}")
+    if not (STALL in only if only else rng.random() < 0.5):
+        return []
+    stalls: list[Fault] = []
+    at_ms = QUIET_MS
+    while (at_ms := at_ms + 1 + int(rng.expovariate(1 / 1_000))) < length_ms:
+        stalls.append(Fault(at_ms, STALL, LEADER, "", rng.randint(500, 3_000)))
+        at_ms += stalls[-1].for_ms
+    return stalls
 
 
 def node_names(count: int) -> list[str]:

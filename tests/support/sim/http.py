@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from support.sim.checks.holders import Holders
 from support.sim.loop import Process
 from support.sim.net import Network
 from timeball.client.errors import OutcomeUnknown, Unavailable
@@ -54,8 +55,9 @@ class Host(msgspec.Struct, eq=False):
 class Web:
     """The listening nodes, and the streams to them."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, holders: Holders) -> None:
         self.network = network
+        self.holders = holders
         self.loop = network.loop
         self.hosts: dict[str, Host] = {}
         self.response_loss = 0.0
@@ -75,6 +77,7 @@ class Web:
 
     def client_died(self, process: Process) -> None:
         """The kernel closes the connections of a client that was killed."""
+        self.holders.died(process.name)
         for stream in list(self._asking.pop(process, {}).values()):
             stream.close()
 
@@ -82,13 +85,18 @@ class Web:
         self, place: str, process: Process, target: str, request: bytes, timeout_s: float
     ) -> Answer:
         """Send a request and wait for its response. Raises Refused or Lost."""
-        stream = self.open(place, process, target, request)
+        stream, body = self.open(place, process, target, request), None
+        ended = None if place in self.hosts else self.holders.sent(process.name, request)
         try:
             async with asyncio.timeout(timeout_s):
-                return await stream.answered
+                answer = await stream.answered
+            body = answer.body if answer.status == 200 else None
+            return answer
         except TimeoutError:
             raise Lost("no answer in time") from None
         finally:
+            if ended is not None:
+                ended(body)
             self.close(process, stream)
 
     def open(self, place: str, process: Process, target: str, request: bytes) -> Stream:
@@ -162,6 +170,15 @@ class Stream:
         if self._client_open:
             self._client_open = False
             self._to_node(self._on_eof)
+
+    def time_out(self) -> None:
+        """Let the client stop waiting now, as if its timeout were shorter."""
+
+        def give_up() -> None:
+            if not self.answered.done():
+                self.answered.set_exception(Lost("no answer in time"))
+
+        self._process.call_at(self.web.loop.time(), give_up)
 
     def _on_eof(self, _host: Host) -> None:
         protocol = self._protocol

@@ -109,6 +109,27 @@ class Injector:
         process.stop()
         return process.resume
 
+    def _stall_follower(self, _fault: Fault, _leader: Place) -> Undo | None:
+        places = [one for one in self._run.places.values() if one.joined and not one.leads]
+        place = max(places, key=lambda one: len(one.node.forwarder._claims), default=None)
+        if place is None or not place.node.forwarder._claims:
+            return None
+        process, on_repeat = place.process, self._run.web.holders.on_repeat
+
+        def resume() -> None:
+            if resume in on_repeat:
+                on_repeat.remove(resume)
+                self._run.log("resumed", place.name)
+                process.resume()
+
+        self._run.log("stalled", place.name)
+        self._run.history.counts["stalled followers"] += 1
+        process.stop()
+        on_repeat.append(resume)
+        for stream in self._run.web.hosts[place.name].streams.values():
+            stream.time_out()  # or most runs would end before a long poll is repeated
+        return resume
+
     def _upgrade(self, fault: Fault, place: Place) -> Undo | None:
         place.level = SUPPORTED_LEVEL
         return self._kill(fault, place)

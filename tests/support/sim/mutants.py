@@ -23,6 +23,7 @@ _CORE_BUGS = (
     "receipts-are-not-consulted",
     "waiting-holder-frees-its-key",
     "stale-completion-adds-follow-ups",
+    "follower-withdraws-the-whole-claim",
 )
 _SECOND_DEFENCES = {
     "batch-mixes-keys": "edited-items-share-a-call",

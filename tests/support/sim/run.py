@@ -18,6 +18,7 @@ import msgspec
 
 from support.sim.archive import scaled_writes
 from support.sim.checks.history import History
+from support.sim.checks.holders import Holders
 from support.sim.checks.named_limits import NamedLimitsChecker
 from support.sim.checks.queues import Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
@@ -129,16 +130,16 @@ class Simulation:
         self._workflows = WorkflowChecker(self._consensus_checker.violated)
         self._clock = CheckerClock()
         self.network = Network(self.loop, self._new_rng(), self._consensus_checker.violated)
-        self.web = Web(self.network)
+        self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
+        self._max_skew_ms = MAX_SKEW_MS if self._skewed else 0
+        ahead_ms = self._max_skew_ms + LEAP_MS * plan.has(LEAP)
+        self.web = Web(self.network, Holders(self._true_us, ahead_ms))
         self.violated = self._consensus_checker.violated
         self.places = self._make_places()
         self.machines = Machines(self)
         for link in permutations(self.places, 2):
             self.network.between(*link).bytes_per_s = plan.bytes_per_s
-        self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
         jumps = any(fault.kind == CLOCK_JUMP for fault in plan.faults)
-        self._max_skew_ms = MAX_SKEW_MS if self._skewed else 0
-        ahead_ms = self._max_skew_ms + LEAP_MS * plan.has(LEAP)
         self.history = History(
             plan.limits,
             archives=plan.archive,
@@ -296,6 +297,8 @@ class Simulation:
         self.history.counts["runs cut short"] += self.history.repeats_a_forgotten_id
         if not self._is_over() and not self.loop.failures:
             self._consensus_checker.violated("stuck: the cluster gives no final answers")
+        self.history.counts["repeated starts"], repeats = self.web.holders.judge()
+        self._consensus_checker.violations += repeats
         for failure in self.loop.failures:
             self._consensus_checker.violated(f"failure: {failure}")
         self.log("messages", self.network.messages, f"{self.network.checksum:08x}")

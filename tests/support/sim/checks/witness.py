@@ -45,6 +45,9 @@ class Witness(Observer):
         self._run.audit.applied(state)
         self._run.deploys.applied(index, term, state, applied)
         self._run.mixed.checker.applied(index, state, applied)
+        for execution, need, refused, *_ in state.durable.shortages:
+            if need.size and refused:
+                self._run.web.holders.found_no_room(execution.token)
         if state.level < OVERLAP_WITH_TRIGGERS:
             self._run.old_overlap_index = max(self._run.old_overlap_index, index)
         lines = list(
