@@ -43,6 +43,7 @@ TIERS = {
         *("unit/client/store/", "unit/client/tasks/", "unit/client/testing/"),
         *("unit/client/worker/", "unit/cluster/api/durable/"),
         *_in("raft", "raft_random raft_schedules"),
+        *_in("unit/bench", "bench_figures"),
         *_in("unit/client/cli", "cli_help"),
         *_in("unit/client/deploy_check", "random_programs replayed_runs"),
         *_in("unit/client/hosting", "periodic_tasks version_in_charge"),
