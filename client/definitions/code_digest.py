@@ -7,6 +7,8 @@ the application's modules. A statement belongs to each name that it binds or con
     @agent.tool
     def refund(order: int): ...                           refund and agent
     builder.add_edge("plan", "buy")                       builder
+    add_tools(agent)                                      agent
+    def start(): global agent; agent = ...                start and agent
 
 It leaves out comments, docstrings, layout, libraries, the options of `@task`, and the code of other
 tasks that are only enqueued. It is computed from syntax trees, because bytecode differs between
@@ -21,11 +23,13 @@ import ast
 import functools
 import hashlib
 import importlib.util
+import inspect
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 from types import FunctionType, MethodType
+from typing import Any, NamedTuple
 
 from timeball.client.runtime.loaded_sources import (
     Source,
@@ -39,7 +43,9 @@ Path = tuple[str, ...]
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _DEFINITIONS = (*_FUNCTIONS, ast.ClassDef)
-_SCOPES = (*_FUNCTIONS, ast.Lambda, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+_CALLABLES = (*_FUNCTIONS, ast.Lambda)
+_COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+_SCOPES = frozenset({*_CALLABLES, *_COMPREHENSIONS, ast.ClassDef})
 _TASK_DECORATORS = ("task", "batch")
 _MAX_PATH = 16
 """Ends a cycle of imports that would lengthen a path for ever."""
@@ -67,8 +73,9 @@ class LoadedCode:
 def _places_of(function: object) -> Iterator[tuple[str, int]]:
     """Yield the module and the line of a function, and of those that it wraps."""
     is_known = type(function) in (FunctionType, MethodType, functools.partial)
-    wrapped = getattr(function, "__wrapped__", None)
-    found = [function] if is_known else [type(function).__call__, wrapped]
+    found = [function if is_known else type(function).__call__]
+    with suppress(ValueError):  # it wraps itself
+        found.append(inspect.unwrap(function))  # type: ignore[arg-type]
     for each in found:
         inner: list[object] = []
         if type(each) is functools.partial:
@@ -100,14 +107,16 @@ class _Reach:
         self._sources, self._packages = sources, packages
         self._modules: dict[str, _Module | None] = {}
         self._pending: list[tuple[str, Path]] = []
-        self._added: set[tuple[ast.stmt, ...]] = set()
+        self._added: set[tuple[str, str]] = set()
 
     def add_function(self, name: str, line: int) -> None:
-        """The function's own hash tells apart those that one factory defines."""
+        """The function's position in its statement tells apart those that one factory defines."""
         if (module := self._module(name)) is not None:
-            for statement, functions in module.functions_at(line):
-                self._add(module, (statement,))
-                self.hashes.add(_hash(map(_dump, functions)))
+            for lines, statement in module.body:
+                if line in lines:
+                    self._add(module, [statement])
+                    position = sum(each < line for each in statement.function_lines)
+                    self.hashes.add(_hash([statement.hash, str(position)]))
 
     def finish(self) -> set[str]:
         """Follow all names, and return the hashes."""
@@ -121,7 +130,7 @@ class _Reach:
     def _module(self, name: str) -> _Module | None:
         if name not in self._modules:
             source = self._sources.get(name, self._packages)
-            self._modules[name] = source and _Module(name, source)
+            self._modules[name] = source and _parsed(name, source)
         return self._modules[name]
 
     def _follow(self, name: str, path: Path) -> None:
@@ -132,11 +141,11 @@ class _Reach:
             self._pending += [(name, (each,)) for each in (*module.statements, *module.imports)]
             return
         first, rest = path[0], path[1:]
-        if statements := module.statements.get(first):
-            if not (rest and first in module.tasks):
-                self._add(module, tuple(statements))
-        elif first not in module.imports:
-            self._pending += [(other, path) for other, _ in module.imports.get("*", ())]
+        if first in module.statements and not (rest and first in module.tasks):
+            self._add(module, module.statements[first])
+        if first == "*" or first not in module.imports:
+            wanted = () if first == "*" else path
+            self._pending += [(other, wanted) for other, _ in module.imports.get("*", ())]
         if module.is_package and first not in module.imports:
             self._pending.append((f"{name}.{first}", rest))
         for other, head in module.imports.get(first, ()) if first != "*" else ():
@@ -145,16 +154,20 @@ class _Reach:
             else:
                 self._pending.append((other, (*head, *rest)[:_MAX_PATH]))
 
-    def _add(self, module: _Module, statements: tuple[ast.stmt, ...]) -> None:
-        if statements in self._added:
-            return
-        self._added.add(statements)
-        self.hashes.add(_hash(map(_dump, statements)))
-        for statement in statements:
-            own = module.imports_in(ast.walk(statement))
-            for path in _global_paths(statement):
-                self._pending.append((module.name, path))
-                self._pending += [(x, (*head, *path[1:])) for x, head in own.get(path[0], ())]
+    def _add(self, module: _Module, statements: list[_Statement]) -> None:
+        self.hashes.add(together := _hash(each.hash for each in statements))
+        if (module.name, together) not in self._added:
+            self._added.add((module.name, together))
+            self._pending += [link for each in statements for link in each.links]
+
+
+class _Statement(NamedTuple):
+    """What a digest needs of a top-level statement. Its syntax tree would take far more memory."""
+
+    hash: str
+    links: tuple[tuple[str, Path], ...]
+    """The module and the path of each name that it reads."""
+    function_lines: tuple[int, ...]
 
 
 class _Module:
@@ -162,28 +175,40 @@ class _Module:
 
     def __init__(self, name: str, source: Source) -> None:
         self.name, self._package, self.is_package = name, source.package, source.package == name
-        self._body: list[ast.stmt] = []
+        nodes: list[ast.stmt] = []
         with suppress(SyntaxError, ValueError, RecursionError):
-            self._body = ast.parse(source.text, source.file).body
-        self._first_lines = {x: _first_line(x) for x in self._body}
+            nodes = ast.parse(source.text, source.file).body
+        self.body: list[tuple[range, _Statement]] = []
         self.tasks: set[str] = set()
-        self.statements: defaultdict[str, list[ast.stmt]] = defaultdict(list)
-        self.imports = self.imports_in(x for each in self._body for x in _at_top_level(each))
-        for statement in self._body:
-            if isinstance(statement, _FUNCTIONS):
-                decorators = statement.decorator_list
-                statement.decorator_list = [x for x in decorators if not _makes_task(x)]
-                if statement.decorator_list != decorators:
-                    self.tasks.add(statement.name)
-            for each in {name for x in _at_top_level(statement) for name in _configured_by(x)}:
+        self.statements: defaultdict[str, list[_Statement]] = defaultdict(list)
+        parts = {node: [*_at_top_level(node)] for node in nodes}
+        self.imports = self.imports_in(x for each in parts.values() for x in each)
+        for node in nodes:
+            lines = range(_first_line(node), (node.end_lineno or 0) + 1)
+            is_task = isinstance(node, _FUNCTIONS) and self._strip_task_options(node)
+            walk = _Walk(node)
+            self.body.append((lines, statement := self._summary(walk)))
+            names = {name for each in parts[node] for name in _configured_by(each)}
+            if isinstance(node, _DEFINITIONS) and not is_task:  # such as a start-up hook
+                names |= walk.assigned - self.imports.keys()
+            for each in names:
                 self.statements[each].append(statement)
 
-    def functions_at(self, line: int) -> Iterator[tuple[ast.stmt, list[ast.AST]]]:
-        """Yield the statement that has a line, and the inner functions that begin there."""
-        for statement, first_line in self._first_lines.items():
-            if first_line <= line <= (statement.end_lineno or 0):
-                inner = (x for x in ast.walk(statement) if isinstance(x, (*_FUNCTIONS, ast.Lambda)))
-                yield statement, [x for x in inner if x is not statement and _first_line(x) == line]
+    def _strip_task_options(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> bool:
+        """Return whether the function is a task."""
+        decorators = node.decorator_list
+        node.decorator_list = [x for x in decorators if not _makes_task(x)]
+        if is_task := node.decorator_list != decorators:
+            self.tasks.add(node.name)
+        return is_task
+
+    def _summary(self, walk: _Walk) -> _Statement:
+        own = self.imports_in(walk.imports)
+        links = [(self.name, path) for path in walk.paths]
+        links += [
+            (x, (*head, *path[1:])) for path in walk.paths for x, head in own.get(path[0], ())
+        ]
+        return _Statement(_hash([" ".join(walk.words)]), tuple(links), tuple(walk.function_lines))
 
     def imports_in(self, nodes: Iterable[ast.AST]) -> dict[str, list[tuple[str, Path]]]:
         """Return the module and the path in it for each name that these nodes import."""
@@ -202,6 +227,9 @@ class _Module:
         return dict(found)
 
 
+_parsed = functools.lru_cache(10_000)(_Module)
+
+
 def _first_line(node: ast.stmt | ast.expr) -> int:
     return min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
 
@@ -214,11 +242,11 @@ def _makes_task(decorator: ast.expr) -> bool:
 
 def _at_top_level(statement: ast.stmt) -> Iterator[ast.AST]:
     """Yield the parts of a statement that run in the module's own scope when it is imported."""
-    is_script = isinstance(statement, ast.If) and "'__main__'" in _dump(statement.test)
+    is_script = isinstance(statement, ast.If) and "'__main__'" in _Walk(statement.test).words
     found: list[ast.AST] = [] if is_script else [statement]
     for node in found:
         yield node
-        if not isinstance(node, (*_SCOPES, ast.ClassDef)):
+        if type(node) not in _SCOPES:
             found += ast.iter_child_nodes(node)
 
 
@@ -229,69 +257,127 @@ def _configured_by(node: ast.AST) -> Iterator[str]:
         called = (x.func if isinstance(x, ast.Call) else x for x in node.decorator_list)
         targets += (x for x in called if isinstance(x, ast.Attribute))
     elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-        targets += [node.value.func] if isinstance(node.value.func, ast.Attribute) else []
+        is_method = isinstance(node.value.func, ast.Attribute)
+        given = [*node.value.args, *(each.value for each in node.value.keywords)]
+        targets += [node.value.func] if is_method else [x for x in given if isinstance(x, ast.Name)]
     elif isinstance(node, ast.expr) and isinstance(getattr(node, "ctx", None), ast.Store):
         targets.append(node)
     for target in targets:
-        while isinstance(target, ast.Attribute | ast.Subscript | ast.Call):
-            target = target.func if isinstance(target, ast.Call) else target.value
-        if isinstance(target, ast.Name):
-            yield target.id
+        yield from _root_of(target)
 
 
-def _global_paths(statement: ast.stmt) -> Iterator[Path]:
-    """Yield the names that a statement reads, apart from the variables of its functions."""
-    pending: list[tuple[ast.AST, frozenset[str]]] = [(statement, frozenset())]
-    while pending:
-        node, local = pending.pop()
-        attributes: list[str] = []
-        while isinstance(node, ast.Attribute):
-            attributes.insert(0, node.attr)
-            node = node.value
-        if isinstance(node, ast.Name) and node.id not in local:
-            yield node.id, *attributes
-        inner = local | _variables_of(node) if isinstance(node, _SCOPES) else local
-        children = ast.iter_child_nodes(node)  # a default is evaluated outside its function
-        pending += [(x, local if isinstance(x, ast.arguments) else inner) for x in children]
+def _root_of(target: ast.expr) -> list[str]:
+    """Return the name at which an expression such as `a.b().c[0]` begins, if any."""
+    while isinstance(target, ast.Attribute | ast.Subscript | ast.Call):
+        target = target.func if isinstance(target, ast.Call) else target.value
+    return [target.id] if isinstance(target, ast.Name) else []
 
 
-def _variables_of(scope: ast.AST) -> set[str]:
-    names: set[str] = set()
-    declared: set[str] = set()
-    found = list(ast.iter_child_nodes(scope))
-    for node in found:
-        match node:
-            case ast.arg(name) | ast.Name(name, ast.Store()):
-                names.add(name)
-            case ast.Global(others):
-                declared.update(others)
-        if not isinstance(node, (*_SCOPES, ast.ClassDef)):
-            found += ast.iter_child_nodes(node)
-    return names - declared
+class _Walk:
+    """Reads a syntax tree in one pass, because a worker's event loop may be waiting for it."""
+
+    def __init__(self, root: ast.AST) -> None:
+        self.words: list[str] = []
+        """Unlike `ast.dump`, they leave out empty fields, which newer versions of Python add."""
+        self.paths: set[Path] = set()
+        """The names that it reads, apart from the variables of its functions."""
+        self.assigned: set[str] = set()
+        """The global names that its functions assign, or whose items or attributes they do."""
+        self.imports: list[ast.AST] = []
+        self.function_lines: list[int] = []
+        self._scopes: list[tuple[Any, set[str]]] = [(None, set())]
+        for scope, outer in self._scopes:
+            self._read(scope, [root] if scope is None else self._parts_of(scope), outer)
+
+    def _parts_of(self, scope: Any) -> list[Any]:
+        if isinstance(scope, _COMPREHENSIONS):
+            return [*ast.iter_child_nodes(scope)]
+        body = [scope.body] if isinstance(scope, ast.Lambda) else _without_texts(scope.body)
+        self.words.append(f"scope {len(body)}")
+        return body
+
+    def _read(self, scope: Any, nodes: list[Any], outer: set[str]) -> None:
+        """Read the nodes of one scope, breadth first. `outer` has the variables around it."""
+        words, local = self.words, set(outer)
+        paths: set[Path] = set()
+        stored: set[str] = set()
+        changed: set[str] = set()
+        declared: set[str] = set()
+        for node in nodes:
+            path: Path = ()
+            if type(node) in (ast.Attribute, ast.Subscript) and type(node.ctx) is ast.Store:
+                changed.update(_root_of(node))
+            while type(node) is ast.Attribute:
+                words.append(f".{node.attr}")
+                path, node = (node.attr, *path), node.value
+            if (kind := type(node)) is ast.Name:
+                words.append(f"${node.id}")
+                paths.add((node.id, *path))
+                if type(node.ctx) is ast.Store:
+                    stored.add(node.id)
+            elif kind is ast.Constant or not isinstance(node, ast.AST):
+                words.append(ascii(getattr(node, "value", node)))
+            else:
+                self._describe(node, nodes)
+                if kind in _SCOPES:
+                    self._scopes.append((node, local))
+                if kind in _CALLABLES:
+                    self.function_lines.append(_first_line(node))
+                elif kind is ast.Import or kind is ast.ImportFrom:
+                    self.imports.append(node)
+                elif kind is ast.Global:
+                    declared.update(node.names)
+        if scope is not None and not isinstance(scope, ast.ClassDef):
+            local |= stored | _parameters_of(scope)
+            local -= declared
+            self.assigned |= (stored | changed) - local
+        self.paths.update(path for path in paths if path[0] not in local)
+
+    def _describe(self, node: Any, nodes: list[Any]) -> None:
+        """Add the words of a node, and append those of its parts that are in the same scope."""
+        words, kind = self.words, type(node)
+        words.append(kind.__name__)
+        for name in _own_fields(kind):
+            value = getattr(node, name, None)
+            if kind is ast.JoinedStr:  # some versions split its texts, or add empty ones
+                value = [*_joined(value)]
+            elif name == "body" and type(value) is list:
+                value = _without_texts(value)
+            if not value:
+                continue
+            if type(value) is list:
+                words.append(f"{name} {len(value)}")
+                nodes += value
+            else:
+                words.append(name)
+                nodes.append(value)
 
 
-def _dump(root: ast.AST) -> str:
-    """Unlike `ast.dump`, leave out empty fields, which newer versions of Python add."""
-    words: list[str] = []
-    pending: list[object] = [root]
-    while pending:
-        match node := pending.pop():
-            case ast.Expr(ast.Constant(str())):  # a docstring
-                pass
-            case ast.Constant(value):
-                words.append(ascii(value))
-            case ast.JoinedStr(parts):  # some versions split its texts, or add empty ones
-                pending += [")", *reversed([*_joined(parts)]), "f("]
-            case ast.AST():
-                words.append(f"{type(node).__name__}(")
-                pending.append(")")
-                for name, value in sorted(ast.iter_fields(node), reverse=True):
-                    pending += [value, f"{name}="] if value else []
-            case list():
-                pending += ["]", *reversed(node)]
-            case _:
-                words.append(str(node))
-    return " ".join(words)
+@functools.cache
+def _own_fields(kind: type[ast.AST]) -> list[str]:
+    """A default or a decorator is evaluated outside its function."""
+    if kind in _COMPREHENSIONS:
+        return []
+    return sorted(set(kind._fields) - {"ctx", "body" if kind in _SCOPES else ""})
+
+
+def _parameters_of(scope: ast.AST) -> set[str]:
+    if not isinstance(scope, _CALLABLES):
+        return set()
+    args = scope.args
+    every = (*args.posonlyargs, *args.args, args.vararg, *args.kwonlyargs, args.kwarg)
+    return {each.arg for each in every if each}
+
+
+def _without_texts(body: list[ast.stmt]) -> list[ast.stmt]:
+    """Leave out docstrings."""
+    return [
+        x
+        for x in body
+        if not (
+            type(x) is ast.Expr and type(x.value) is ast.Constant and type(x.value.value) is str
+        )
+    ]
 
 
 def _joined(parts: list[ast.expr]) -> Iterator[object]:
@@ -299,7 +385,7 @@ def _joined(parts: list[ast.expr]) -> Iterator[object]:
         if not is_text:
             yield from group
         elif text := "".join(getattr(each, "value", "") for each in group):
-            yield ascii(text)
+            yield text
 
 
 def _hash(texts: Iterable[str]) -> str:

@@ -1,5 +1,6 @@
 """The digest of a task's code changes with the code that it can reach, and with nothing else."""
 
+import ast
 import functools
 import os
 import subprocess
@@ -18,7 +19,7 @@ APPLICATION = {
 
         from . import GREETING, tools
         from .rules.limits import *
-        from .setup import agent
+        from .setup import agent, judge, shared
 
         app = App("shop", version="1")
         prompt = "hidden by a variable"
@@ -32,7 +33,7 @@ APPLICATION = {
             """Run it."""
             from .late import LATE
             prompt = f"{GREETING:>{MAX}} {words.SUPPORT!r}"  # a comment
-            return agent, tools.refund(prompt), LATE, other.enqueue, inline()
+            return agent, tools.refund(prompt), LATE, other.enqueue, inline(), judge, shared
 
         @logged
         def wrapped():
@@ -81,6 +82,24 @@ APPLICATION = {
         @agent.tool
         def search():
             return "found"
+
+        def add_style(target):
+            target.options["style"] = "plain"
+
+        add_style(agent)
+        judge, shared = None, {}
+
+        def start():
+            global judge
+            judge = "strict"
+
+        async def lifespan():
+            shared["writer"] = "brief"
+            yield
+
+        def view():
+            shared = {}
+            shared["page"] = "local"
     """,
     "late": "LATE = 'late'",
     "rules__limits": "MAX = 10",
@@ -96,6 +115,9 @@ REACHED = {
     "an assigned item": ("setup", "kind", "rude"),
     "a call of a method": ("setup", "short", "long"),
     "a registered tool": ("setup", "found", "lost"),
+    "a function that gets it": ("setup", "plain", "ornate"),
+    "a global that a hook assigns": ("setup", "strict", "mild"),
+    "an item that a hook assigns": ("setup", "brief", "wordy"),
     "a task that is called": ("tasks", '"called"', '"changed"'),
 }
 UNREACHED = {
@@ -106,6 +128,7 @@ UNREACHED = {
     "a task that is enqueued": ("tasks", '"enqueued"', '"changed"'),
     "a global that a variable hides": ("tasks", "hidden by", "not"),
     "the script's block": ("tasks", '"script"', '"other"'),
+    "an item of a variable": ("setup", "local", "other"),
     "another constant": ("texts", '"unused"', '"other"'),
     "another function": ("tools", "return 1", "return 2"),
 }
@@ -143,6 +166,45 @@ def test_the_digest_covers_a_function_inside_a_decorator_or_a_partial(checkout):
     before = digest()
     checkout.edit("tasks", '"wrapped"', '"changed"')
     assert digest() != before
+
+
+def test_the_digest_covers_a_function_inside_decorators_that_are_objects(checkout):
+    def digest():
+        return LoadedCode(functools.cache(functools.cache(checkout.load().main))).digest
+
+    checkout.write(**APPLICATION)
+    before = digest()
+    checkout.edit(*REACHED["the function"])
+    assert digest() != before
+
+
+@pytest.mark.parametrize(
+    "tasks",
+    [
+        "from .texts import *\nTEXTS['b'] = 2\ndef main():\n    return TEXTS",
+        "from . import every\ndef main(name):\n    return getattr(every, name)",
+    ],
+)
+def test_the_digest_follows_a_star_import(checkout, tasks):
+    checkout.write(tasks=tasks, every="from .texts import *", texts="TEXTS = {'a': 1}")
+    before = digest_of(checkout)
+    checkout.edit("texts", "1", "3")
+    assert digest_of(checkout) != before
+
+
+def test_the_functions_of_one_factory_have_their_own_digests(checkout):
+    checkout.write(tasks="def make():\n    yield lambda: 1\n    yield lambda: 2")
+    assert len({LoadedCode(each).digest for each in checkout.load().make()}) == 2
+
+
+def test_a_module_is_parsed_once_for_all_tasks(checkout, monkeypatch):
+    """The event loop waits for it, which takes seconds in a large application."""
+    checkout.write(**APPLICATION)
+    tasks, parse, parsed = checkout.load(), ast.parse, []
+    with monkeypatch.context() as patch:
+        patch.setattr(ast, "parse", lambda text, file: parsed.append(file) or parse(text, file))
+        assert LoadedCode(tasks.main).digest != LoadedCode(tasks.wrapped).digest
+    assert parsed.count(tasks.__file__) == 1
 
 
 @pytest.mark.parametrize("checkout", ["site-packages"], indirect=True)
@@ -183,4 +245,4 @@ def test_the_digest_is_the_same_in_every_release_python_and_process(checkout, mi
     checkout.write(**APPLICATION)
     command = [program(f"python3.{minor}"), "-B", "-c", ALONE, ROOT]
     variables = {**os.environ, "PYTHONPATH": checkout.directory, "PYTHONHASHSEED": str(minor)}
-    assert subprocess.check_output(command, env=variables, text=True).strip() == "9ea0ab0becb4a584"
+    assert subprocess.check_output(command, env=variables, text=True).strip() == "87a44018fbd3f49d"
