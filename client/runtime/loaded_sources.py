@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import pkgutil
 import re
 import sys
 from contextlib import suppress
@@ -137,6 +136,8 @@ def _read(name: str, packages: frozenset[str] | set[str]) -> Source | None:
 
 def _find(name: str) -> ModuleSpec | None:
     """Find a module without importing its packages."""
+    import pkgutil  # rarely needed
+
     if not (parent := name.rpartition(".")[0]):
         return importlib.util.find_spec(name)
     outer = _variables(sys.modules.get(parent)).get("__spec__") or _find(parent)
