@@ -315,7 +315,7 @@ class _Walk:
                 paths.add((node.id, *path))
                 if type(node.ctx) is ast.Store:
                     stored.add(node.id)
-            elif kind is ast.Constant or not isinstance(node, ast.AST):
+            elif kind is ast.Constant or not hasattr(kind, "_fields"):
                 words.append(ascii(getattr(node, "value", node)))
             else:
                 self._describe(node, nodes)
@@ -337,8 +337,8 @@ class _Walk:
         """Add the words of a node, and append those of its parts that are in the same scope."""
         words, kind = self.words, type(node)
         words.append(kind.__name__)
-        for name in _own_fields(kind):
-            value = getattr(node, name, None)
+        for name in _own_fields(kind):  # type: ignore[arg-type]
+            value: Any = getattr(node, name, None)
             if kind is ast.JoinedStr:  # some versions split its texts, or add empty ones
                 value = [*_joined(value)]
             elif name == "body" and type(value) is list:
