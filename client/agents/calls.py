@@ -28,6 +28,7 @@ import msgspec
 from timeball.client.agents import lost_state
 from timeball.client.handlers.context import ExecutionContext, current_execution
 from timeball.client.messages import STREAM_NAME, clip
+from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.record_defaults import fields_of_record
 
@@ -137,12 +138,8 @@ def _skipped_in_replays(run: ExecutionContext, name: str) -> AbstractContextMana
 def listing_checkpointed() -> Iterator[list[str]]:
     """Yield a list that gets the name of each `checkpointed` call in the caller's own scope."""
     names: list[str] = []
-    outer = _LISTED.set((current_execution().scope_name, names))
-    try:
+    with ContextValue(_LISTED, (current_execution().scope_name, names)):
         yield names
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            _LISTED.reset(outer)
 
 
 def durable_run() -> ExecutionContext | None:

@@ -31,6 +31,7 @@ from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
 from timeball.client.handlers.durable_methods import UNCHECKED
+from timeball.client.transport.scopes import ContextValue
 
 if TYPE_CHECKING:
     _Model = BaseChatModel
@@ -90,11 +91,8 @@ def current_place() -> Place:
 @contextmanager
 def entering(place: Place) -> Iterator[None]:
     """Make a place the current one."""
-    outer = _PLACE.set(place)
-    try:
+    with ContextValue(_PLACE, place):
         yield
-    finally:
-        _PLACE.reset(outer)
     if place.refusal is not None:  # a fallback or a middleware has caught it
         raise place.refusal
     place.numbers.finish()

@@ -10,7 +10,7 @@ import dataclasses
 import sys
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import date, time, timedelta
 from enum import Enum
@@ -21,6 +21,7 @@ from typing import Any
 from uuid import UUID
 
 from timeball.client.handlers.context import current_execution
+from timeball.client.transport.scopes import ContextValue
 from timeball.client.values.pydantic_models import is_model_class
 
 _SINGLE = (str, bytes, Number, Enum, date, time, timedelta, UUID, PurePath)
@@ -29,15 +30,9 @@ _MAX_VALUES = 10_000
 _STATE: ContextVar[object] = ContextVar("timeball_agent_state", default=None)
 
 
-@contextmanager
-def shared(state: object) -> Iterator[None]:
+def shared(state: object) -> ContextValue[object]:
     """Declare the object that the functions of a run share. None keeps that of an outer run."""
-    outer = _STATE.set(_STATE.get() if state is None else state)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # an abandoned coroutine is closed in another context
-            _STATE.reset(outer)
+    return ContextValue(_STATE, _STATE.get() if state is None else state)
 
 
 class Watch:

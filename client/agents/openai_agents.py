@@ -24,6 +24,7 @@ from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.agents.questions import ModelCall
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.transport.scopes import ContextValue
 
 try:
     import agents
@@ -69,9 +70,9 @@ class DurableRunner:
         token_limits: Limits = (),
         require_finish_reason: bool = True,
     ) -> None:
-        self._is_strict = require_finish_reason
-        self._tokens = calls.TokenStream(stream)
+        tokens = calls.TokenStream(stream)
         self._limits = ModelLimits(limits, token_limits)
+        self._new_run = functools.partial(_Run, tokens, self._limits, require_finish_reason)
 
     async def run(
         self, starting_agent: Agent[Any], input: Input, **options: Any
@@ -80,7 +81,7 @@ class DurableRunner:
         if calls.durable_run() is None:
             self._limits.warn_if_ignored()
             return await agents.Runner.run(starting_agent, input, **options)
-        run = _Run(self, starting_agent, input, options)
+        run = self._new_run(starting_agent, input, options)
         try:
             with run.scope(options.get("context")), _marking_errors():
                 await run.check_prompt()
@@ -110,7 +111,7 @@ class DurableRunner:
         if calls.durable_run() is None:
             self._limits.warn_if_ignored()
             return agents.Runner.run_streamed(starting_agent, input, context, **options)
-        run = _Run(self, starting_agent, input, options)
+        run = self._new_run(starting_agent, input, options)
         inner = contextvars.copy_context()  # the caller's own calls stay outside the run's scope
         scopes = ExitStack()
         inner.run(scopes.enter_context, run.scope(context))
@@ -150,7 +151,13 @@ class _Run:
     """One run of an agent in a task."""
 
     def __init__(
-        self, runner: DurableRunner, agent: Agent[Any], input: Input, options: dict[str, Any]
+        self,
+        tokens: calls.TokenStream,
+        limits: ModelLimits,
+        is_strict: bool,
+        agent: Agent[Any],
+        input: Input,
+        options: dict[str, Any],
     ) -> None:
         if isinstance(input, RunState):
             asking = [each.agent for each in input.get_interruptions()]
@@ -161,7 +168,7 @@ class _Run:
                 )
         config = options.get("run_config") or {}
         is_own = isinstance(config, dict) and "model_provider" not in config
-        self.tokens, self.limits, self.is_strict = runner._tokens, runner._limits, runner._is_strict
+        self.tokens, self.limits, self.is_strict = tokens, limits, is_strict
         self.agent = _durable_agent(agent, {})
         self.options = _durable_options({**options, "run_config": config})
         self._own_provider = self.options["run_config"].model_provider if is_own else None
@@ -169,12 +176,9 @@ class _Run:
 
     @contextmanager
     def scope(self, context: object) -> Iterator[None]:
-        outer = _RUN.set(self)
-        try:
-            with runs.agent_scope(current_execution(), self.agent.name, context) as self.record:
-                yield
-        finally:
-            _RUN.reset(outer)
+        scope = runs.agent_scope(current_execution(), self.agent.name, context)
+        with ContextValue(_RUN, self), scope as self.record:
+            yield
 
     async def check_prompt(self) -> None:
         """Check it once. `run_streamed` cannot wait, so it leaves this to the first model call."""

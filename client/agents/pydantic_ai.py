@@ -21,8 +21,10 @@ from timeball.client.agents import calls, lost_state, output_functions, runs
 from timeball.client.agents.named_limits import Limits, ModelLimits
 from timeball.client.agents.questions import ModelCall, Question
 from timeball.client.durable.errors import CheckpointError, ReceiveTimeout
+from timeball.client.durable.record.error_copies import subclasses_of
 from timeball.client.handlers import service_errors
 from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.transport.scopes import ContextValue
 
 try:
     from pydantic import JsonValue
@@ -189,10 +191,10 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         if (run := calls.durable_run()) is None:
             self._limits.warn_if_ignored()
             return await handler()
-        outer = _AGENT_RUN.set(_AgentRun(ctx.usage))
+        state = ContextValue(_AGENT_RUN, _AgentRun(ctx.usage))
         try:
             scope = runs.agent_scope(run, self.name, ctx.deps, in_helper_task=True)
-            with scope as agent, durable_exec.replay_scope():
+            with state, scope as agent, durable_exec.replay_scope():
                 await runs.check_prompt(run, _text_of(ctx.prompt), agent.is_repeat)
                 result = await super().wrap_run(ctx, handler=handler)
                 agent.finish()
@@ -200,8 +202,6 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
         except Exception as error:
             _mark(error)
             raise
-        finally:
-            _AGENT_RUN.reset(outer)
 
     async def wrap_tool_validate(
         self, ctx: RunContext[Any], *, call: messages.ToolCallPart, **rest: Any
@@ -215,12 +215,8 @@ class Durable(durable_exec.BaseDurabilityCapability[Any]):
     ) -> Any:
         """Give each tool call and its hooks a scope."""
         reached: list[bool] = []
-        outer = _REACHED.set(reached)
-        try:
-            with _scope_of(call, ""):
-                result = await super().wrap_tool_execute(ctx, call=call, **rest)
-        finally:
-            _REACHED.reset(outer)
+        with ContextValue(_REACHED, reached), _scope_of(call, ""):
+            result = await super().wrap_tool_execute(ctx, call=call, **rest)
         # The framework's own kinds of tool, such as its search for tools, have no effects.
         if not reached and rest["tool_def"].tool_kind is None and (run := calls.durable_run()):
             run.warn(
@@ -550,18 +546,13 @@ def _partial_of(error: exceptions.ModelAPIError) -> dict[str, object]:
 
 def _rebuilt(name: str, fields: dict[str, Any], begun: dict[str, object]) -> Exception:
     base = exceptions.ModelAPIError
-    kind = next((each for each in _subclasses(base) if _name_of(each) == name), base)
+    kinds: Iterator[type[exceptions.ModelAPIError]] = subclasses_of(base)
+    kind = next((each for each in kinds if _name_of(each) == name), base)
     error = kind.__new__(kind, fields["message"])
     vars(error).update(fields)
     for attribute, response in begun.items():
         setattr(error, attribute, durable_exec.JSON_CODEC.load(messages.ModelResponse, response))
     return error
-
-
-def _subclasses(kind: type[T]) -> Iterator[type[T]]:
-    for each in kind.__subclasses__():
-        yield each
-        yield from _subclasses(each)
 
 
 def _mark(error: Exception) -> None:

@@ -99,9 +99,10 @@ class ModelCall:
 
     def before_request(self) -> None:
         """Call this in the checkpoint's function."""
-        if self._agent is not None:
-            self._agent.check_new_call()
-        if self._agent is not None and self._is_checked:
+        if self._agent is None:
+            return
+        self._agent.check_new_call()
+        if self._is_checked:
             self._agent.check_not_inserted()
             differences = self._agent.run.start_durable().differences
             differences.compare(_key_of(self._asked), None, _stored_question)

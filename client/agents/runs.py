@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from itertools import dropwhile, takewhile
 from typing import Any, NoReturn
@@ -27,6 +27,7 @@ from timeball.client.messages.internal_records import (
     GRAPH_NODES,
     is_internal,
 )
+from timeball.client.transport.scopes import ContextValue
 
 _DEFAULT_NAMES = ("agent", "LangGraph")
 _MODEL_CALL = re.compile(r"(?P<node>[^/]+/)?model( \d+)?")
@@ -237,12 +238,8 @@ def agent_scope(
     numbered = run.next_name(calls.label(name))
     with run.scope(numbered, passive=passive), lost_state.shared(state):
         agent = AgentRun(run, name, numbered != calls.label(name), in_helper_task)
-        outer = _CURRENT.set(agent)
-        try:
+        with ContextValue(_CURRENT, agent):
             yield agent
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                _CURRENT.reset(outer)
 
 
 @contextmanager

@@ -409,3 +409,8 @@ async def invoke(client: Client | SyncClient, method: str, /, *args: Any, **kwar
     """Await a method of either client. With a `SyncClient` it never suspends."""
     value = getattr(client, method)(*args, **kwargs)
     return await value if isinstance(client, Client) else value
+
+
+def has_store(client: SyncClient) -> bool:
+    """Return whether large values go to a store. This is no part of a client's interface."""
+    return client._has_store()

@@ -243,7 +243,7 @@ class DurableRun:
     @property
     def made(self) -> Collection[str]:
         """The names of the calls that the handler has made so far."""
-        return self._interruptions.made
+        return self._table.made
 
     def add_fact(self, name: str, value: object) -> None:
         """Queue an internal record, which is stored before the next durable call."""

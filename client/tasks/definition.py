@@ -581,4 +581,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return self._result_type.encode(await function(**kwargs))
 
 
+def result_type_of(task: Task[..., Any]) -> ResultType:
+    """Return what encodes and decodes a task's results. This is no part of a task's interface."""
+    return task._result_type
+
+
 explain_attributes(Task, "a task", TASK_ATTRIBUTES)

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -61,6 +62,25 @@ def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     uvloop's own does not advance while a callback runs.
     """
     return loop.time if isinstance(loop, asyncio.BaseEventLoop) else time.monotonic
+
+
+class ContextValue(Generic[T]):
+    """Gives a context variable a value for a `with` block, which may end in another context."""
+
+    __slots__ = ("_outer", "_value", "_variable")
+
+    def __init__(self, variable: ContextVar[T], value: T) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __enter__(self) -> None:
+        self._outer = self._variable.set(self._value)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._variable.reset(self._outer)
+        except ValueError:  # an abandoned coroutine or generator is closed in another context
+            return
 
 
 class PerProcess(Generic[T]):

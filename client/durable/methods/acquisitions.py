@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable, Collection, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
@@ -37,6 +36,7 @@ from timeball.client.messages import Checkpoint, LimitUse, digest_of
 from timeball.client.messages.internal_records import CANCELLED, RENEWAL, is_internal
 from timeball.client.runtime.running import calling_execution
 from timeball.client.tasks.named_limits import limits_of_call
+from timeball.client.transport.scopes import ContextValue
 
 _LATEST: ContextVar[DurableCall | None] = ContextVar("timeball_acquired", default=None)
 """The latest acquisition of a branch, or of the one that has started it."""
@@ -83,7 +83,7 @@ class AcquireCall(DurableCall):
 
 
 class Acquisitions:
-    """The acquisitions of one call of a handler. `made` has the names of its calls so far."""
+    """The acquisitions of one call of a handler."""
 
     def __init__(
         self,
@@ -92,13 +92,10 @@ class Acquisitions:
         decision: Decision,
         table: CheckpointTable,
         waits: Waits,
-        made: Collection[str],
     ) -> None:
-        self._run, self._context, self._made = run, context, made
-        self._table = table
+        self._run, self._context, self._table = run, context, table
         self._share = partial(_Share, context, decision, table, waits)
-        stored = table.stored.copy()
-        self._delivered = [name for name in stored if not is_internal(name)]
+        stored = table.delivered
         steps = (x for x in reversed(stored) if not is_internal(x) or x.startswith(CANCELLED))
         self._last = next(steps, "")
         self._cancelled = {y for x in stored if x.startswith(CANCELLED) for y in stored[x].value}
@@ -173,25 +170,21 @@ class Acquisitions:
         context = self._context
         hold = partial(context.sync_client.hold_limit, name, until, key=key)
         target = context.worker_access and context.worker_access.target
-        outer = LOGGED.set(calling_execution())  # not logged: a retry's 429 must hold again
-        try:
+        # This is not logged, because a retry's 429 must hold the limit again.
+        with ContextValue(LOGGED, calling_execution()):
             if blocking:
                 hold()
             elif target is None:  # in a process
                 await asyncio.to_thread(hold)
             else:
                 await context.client.hold_limit(name, until, key=key)
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                LOGGED.reset(outer)
 
     def _is_replaying(self) -> bool:
         """Whether an earlier run has come past this place, and so has held the limit."""
-        if INSIDE.get() is not None or all(name in self._made for name in self._delivered):
+        if INSIDE.get() is not None or not self._table.unmade_calls():
             return False
-        return sum(not is_internal(name) for name in list(self._table.stored)) <= len(
-            self._delivered
-        )
+        stored_calls = sum(not is_internal(name) for name in list(self._table.stored))
+        return stored_calls <= len(self._table.delivered_calls)
 
 
 class _Share:

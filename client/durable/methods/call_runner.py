@@ -13,7 +13,6 @@ import asyncio
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -62,7 +61,7 @@ from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED, Durable
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import FIRST, is_internal
 from timeball.client.tasks.schedules import django_transactions
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import ContextValue, current_loop
 
 
 class CallRunner:
@@ -95,57 +94,27 @@ class CallRunner:
 
     def begin(self) -> None:
         """Create the state of one call of the handler."""
+        context, table, decision, waits = self._context, self._table, self._decision, self._waits
         self._names = UsedNames()
         self.has_closed_inbox = False
-        self._waits.scopes.rewind()
-        self.raised = Raised(self._context)
-        self._reactions = Reactions(self._table.stored)
-        self.differences = Differences(
-            self._context,
-            self._table,
-            self._decision,
-            self._interruptions.made,
-            self._interruptions.unfinished,
-        )
-        self._changes = CodeChanges(self._context, self._table, self.differences)
-        self.agent_runs = AgentRuns(self._context, self._table, self.differences)
-        self.receives = ReceiveOrder(
-            self._context,
-            self._table,
-            self._decision,
-            self.differences,
-            self._interruptions.made,
-            self.agent_runs.is_only,
-        )
-        self._table.streams.is_held = self.receives.is_in_doubt
-        self.handled_errors = HandledErrors(
-            self._context,
-            self._table,
-            self._decision,
-            self._interruptions.made,
-            self.agent_runs.is_only,
-        )
-        self.cleanup = CleanupPoint(self._context, self._table, self._writer.clock)
+        waits.scopes.rewind()
+        self.raised = Raised(context)
+        self._reactions = Reactions(table.stored)
+        self.differences = Differences(context, table, decision, self._interruptions.unfinished)
+        self._changes = CodeChanges(context, table, self.differences)
+        self.agent_runs = AgentRuns(context, table, self.differences)
+        is_only = self.agent_runs.is_only
+        self.receives = ReceiveOrder(context, table, decision, self.differences, is_only)
+        table.streams.is_held = self.receives.is_in_doubt
+        self.handled_errors = HandledErrors(context, table, decision, is_only)
+        self.cleanup = CleanupPoint(context, table, self._writer.clock)
         create = partial(self._finish, then=_go_on)
         self.time_limits = TimeLimits(
-            self._writer,
-            self._context,
-            self._table,
-            self._decision,
-            self._interruptions,
-            self._waits,
-            create,
+            self._writer, context, table, decision, self._interruptions, waits, create
         )
-        self.patches = Patches(self._context, self._table, self.time_limits, self._waits)
+        self.patches = Patches(context, table, self.time_limits, waits)
         self.time_limits.on_entry = self.patches.note_entry
-        self.acquisitions = Acquisitions(
-            self._run,
-            self._context,
-            self._decision,
-            self._table,
-            self._waits,
-            self._interruptions.made,
-        )
+        self.acquisitions = Acquisitions(self._run, context, decision, table, waits)
 
     def free_values(self) -> None:
         """See `DurableRun.free_values`."""
@@ -259,7 +228,7 @@ class CallRunner:
                 break
             is_new = True
             await self._finish(calls, blocking, then=self._choose_winner)
-        self._interruptions.made.add(_winner_marker(winner))
+        self._table.made.add(_winner_marker(winner))
         if not (is_new or blocking) and (task := asyncio.current_task()) is not None:
             self._interruptions.timers_around(calls[0].name, task, winner.name)  # as in `_finish`
         return winner.given_name, await self.perform(winner, blocking)
@@ -504,17 +473,13 @@ class CallRunner:
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
         if self._writer.is_dry:
             return {}
-        outer = INSIDE.set((self._run, call.repeats or call.name))
-        current = CURRENT.set(self._context)  # a thread does not inherit it
+        inside = ContextValue(INSIDE, (self._run, call.repeats or call.name))
+        current = ContextValue(CURRENT, self._context)  # a thread does not inherit it
         try:
-            with self._table.streams.creating(call):
+            with inside, current, self._table.streams.creating(call):
                 fields = await call.create(blocking)
         except (CheckpointError, CheckpointMismatch) as error:
             self._decision.fail(error)
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                INSIDE.reset(outer)
-                CURRENT.reset(current)
         if call.kind == "value":
             warn_if_sensitive(self._context, "value", call.name, fields["value"])
         elif "job" in fields:

@@ -17,7 +17,7 @@ The replay is not refused, because it is right to go on after a call that only s
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
 from timeball.client.durable.errors import CheckpointMismatch, StoredFailure
 from timeball.client.durable.record.calls import DurableCall
@@ -27,7 +27,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import UNCHECKED
 from timeball.client.messages import digest_of
-from timeball.client.messages.internal_records import HANDLING, is_internal
+from timeball.client.messages.internal_records import HANDLING
 from timeball.client.tasks.replies import ReplyTimeout, RequestFailed
 
 _REPLAYED = (StoredFailure, CheckpointMismatch, RequestFailed, ReplyTimeout, ExecutionCancelled)
@@ -41,15 +41,13 @@ class HandledErrors:
         context: ExecutionContext,
         table: CheckpointTable,
         decision: Decision,
-        made: Collection[str],
         is_only: Callable[[], bool],
     ) -> None:
         self._context = context
         self._table = table
         self._decision = decision
-        self._made = made
         self._is_only = is_only
-        latest = next((name for name in reversed(table.stored) if not is_internal(name)), "")
+        latest = table.delivered_calls[-1] if table.delivered_calls else ""
         self._to_reach = latest if latest and _mark_of(latest) in table.stored else None
 
     def note_new(self, call: DurableCall, raised: Raised) -> None:
@@ -62,7 +60,8 @@ class HandledErrors:
 
     def check(self) -> None:
         """Warn if the task is about to do something new, or to end, without the marked call."""
-        if (name := self._to_reach) is None or name in self._made or self._context.cleaning_up:
+        name = self._to_reach
+        if name is None or name in self._table.made or self._context.cleaning_up:
             return
         self._to_reach = None
         self._context.warn(

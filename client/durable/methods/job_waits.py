@@ -13,6 +13,7 @@ from timeball.client.durable.record.handles import task_of
 from timeball.client.errors import from_problem
 from timeball.client.messages import Checkpoint, JobCreated, clip, split_result
 from timeball.client.outbox.destination import ID_PREFIX, RowPending, finding_client
+from timeball.client.tasks.definition import result_type_of
 from timeball.client.tasks.results import SyncTaskJob, TaskJob
 from timeball.client.values.hashes import hash_of
 
@@ -62,6 +63,6 @@ class JobWait(DurableCall):
             raise JobFailed(self.name, stored.child_id, stored.error)
         value, types = split_result(stored.value)
         try:
-            return value if self._task is None else self._task._result_type(value, types)
+            return value if self._task is None else result_type_of(self._task)(value, types)
         except TypeError as error:
             raise self.mismatch(error) from None

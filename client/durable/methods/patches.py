@@ -19,12 +19,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-import zlib
 from contextvars import ContextVar
 
 from timeball.client.durable.observed.branches import Task, current_branch, is_alone, root_of
 from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.names import UsedNames
+from timeball.client.durable.record.places import mark_of
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.interruptions import calls_behind
 from timeball.client.durable.replay.time_limits import TimeLimits
@@ -60,7 +60,7 @@ class Patches:
         self._table = table
         self._time_limits = time_limits
         self._waits = waits
-        self._places = {name: place for place, name in enumerate(table.delivered)}
+        self._places = table.positions
         self._by_place = list(table.delivered)
         self._reached = -1
         self._unmade: list[tuple[int, str]] | None = None
@@ -150,11 +150,11 @@ class Patches:
 
     def warn_of_unreached(self) -> None:
         """Call this when the run has replayed all that it is going to."""
-        lost = (x for _, x in reversed(self._unmade or ()) if x not in self._time_limits.made)
+        lost = (x for _, x in reversed(self._unmade or ()) if x not in self._table.made)
         if self._doubted and (call := next(lost, "")):  # another branch's call was given as reason
             self._reasons.setdefault(call, min(self._doubted))
         for call, name in list(self._reasons.items()):
-            if call not in self._time_limits.made:
+            if call not in self._table.made:
                 self._context.warn(
                     f"patched({name!r}) was False because an earlier run had made the call "
                     f"{call!r}, which this replay has not made. If that call came before the "
@@ -187,7 +187,7 @@ class Patches:
                 unmade = self._unmade = [
                     (place, name) for place, x in enumerate(delivered) for name in _calls_of(x)
                 ]
-            while unmade and unmade[-1][1] in self._time_limits.made:
+            while unmade and unmade[-1][1] in self._table.made:
                 unmade.pop()
             is_behind = unmade and unmade[-1][0] > reached and _AHEAD.get() is not self
             if is_behind and not self._are_limits_of_others(unmade, reached):
@@ -197,10 +197,10 @@ class Patches:
 
     def _are_limits_of_others(self, unmade: list[tuple[int, str]], reached: int) -> bool:
         """Whether this branch has just entered a limit, and only those of other branches follow."""
-        previous, limits = _PREVIOUS.get(), self._time_limits
+        previous, made = _PREVIOUS.get(), self._table.made
         if not previous.startswith(DEADLINE) or self._places.get(previous) != reached:
             return False
-        later = (self._at(at) for at, x in unmade if at > reached and x not in limits.made)
+        later = (self._at(at) for at, x in unmade if at > reached and x not in made)
         maybe_own = 0, _position()
         return all(x.name.startswith(DEADLINE) and x.call_hash not in maybe_own for x in later)
 
@@ -230,7 +230,7 @@ class Patches:
 
 
 def _position() -> int:
-    return 1 + zlib.crc32(ascii(_PREVIOUS.get()).encode())
+    return mark_of(_PREVIOUS.get())
 
 
 def _is_only_branch() -> bool:

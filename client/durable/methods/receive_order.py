@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cached_property
 from typing import NamedTuple
@@ -59,18 +59,17 @@ class ReceiveOrder:
         table: CheckpointTable,
         decision: Decision,
         differences: Differences,
-        made: Collection[str],
         is_alone: Callable[[], bool],
     ) -> None:
-        self._context, self._decision, self._made = context, decision, made
+        self._context, self._decision, self._made = context, decision, table.made
         self._stored, self._is_alone, self._token = table.stored, is_alone, object()
         self._differences, self._streams = differences, table.streams
-        self._index = {name: index for index, name in enumerate(table.delivered)}
+        self._index = table.positions
         receives = (x for x in table.delivered.values() if x.kind == "receive")
         own = {unnumbered(x.name): x for x in receives if not is_internal(x.name)}
         self._last = {name: _Stored(x.name, place_of(x)) for name, x in own.items()}
         """By scoped name, the last stored receive."""
-        self._steps = [name for name in reversed(self._index) if not is_internal(name)]
+        self._steps = table.delivered_calls[::-1]
         """The stored calls, latest first. Those that are made leave from the end."""
         self._furthest: tuple[float, str] = (-1, "")
         """The index and the name of the latest call that has finished with no other branch."""
@@ -102,10 +101,8 @@ class ReceiveOrder:
             changes is not None and changes.is_used,
             earlier is not None and earlier.line != line,
         )
-        call.call_hash, self._latest[name] = (
-            place.packed(),
-            _Receive(call.name, branch, line, place),
-        )
+        call.call_hash = place.packed()
+        self._latest[name] = _Receive(call.name, branch, line, place)
         answer = self._stored.get(earlier.name) if earlier and earlier.line != line else None
         is_new = answer and answer.message_id and call.name not in self._stored
         if is_new and self._is_checked() and self._differences.has_other_code:

@@ -28,6 +28,8 @@ from timeball.client.handlers.exits import FAMILIES, ORIGINS, TICKS, contain_exi
 
 _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 """The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
+SPREAD_STEPS = 16
+"""Loop iterations in which a cancellation gets through nested task groups."""
 WRITING = ContextVar("timeball_writing", default=False)
 """Whether the worker is writing a checkpoint in a handler's task. Its timers are its own."""
 Task = asyncio.Task[Any]

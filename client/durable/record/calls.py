@@ -465,11 +465,10 @@ def run_in_thread(call: Callable[[], Any], outcome: Future[Any]) -> Awaitable[An
             raise
         return value
 
-    if (
-        django_project.is_ready()
-    ):  # the task's own thread, whose connections are closed when it ends
+    if django_project.is_ready():
         from asgiref.sync import sync_to_async
 
+        # This uses the task's own thread, whose connections are closed when it ends.
         return sync_to_async(run)(outcome)
     in_context = functools.partial(copy_context().run, run, outcome)
     return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)

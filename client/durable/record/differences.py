@@ -37,14 +37,13 @@ _GOES_ON = "The replay goes on with what is stored"
 
 
 class Differences:
-    """Judges one call of a handler. `made` and `unfinished` have the names of its calls."""
+    """Judges one call of a handler. `unfinished` has the names of its calls without an outcome."""
 
     def __init__(
         self,
         context: ExecutionContext,
         table: CheckpointTable,
         decision: Decision,
-        made: Collection[str],
         unfinished: Collection[str],
     ) -> None:
         self.needs_digest = False
@@ -52,10 +51,10 @@ class Differences:
         self.has_warned = False
         """Whether a difference was tolerated. Its consequences then need no warnings."""
         self._context, self._table, self._decision = context, table, decision
-        self._made, self._unfinished = made, unfinished
+        self._made, self._unfinished = table.made, unfinished
         digests = [each.value for name, each in table.stored.items() if name.startswith(CODE)]
         self._stored_digest: str = digests[-1] if digests else ""
-        self._ahead = [name for name in table.stored if not is_internal(name)]
+        self._ahead = list(table.delivered_calls)
         """The stored calls. Those that are made leave from the end."""
         self._latest = self._ahead[-1] if self._ahead else ""
         self._has_recorded = False

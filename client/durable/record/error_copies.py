@@ -148,15 +148,18 @@ def _read(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
     return state
 
 
-def _state_of(value: Any) -> dict[str, Any]:
-    """Return the attributes of an instance, with those in slots."""
-    slots = tuple(
+def slots_of(value: object) -> tuple[str, ...]:
+    """Return the names of an instance's slots, with those of its base classes."""
+    return tuple(
         name
         for base in type(value).__mro__
         for name, member in vars(base).items()
         if inspect.ismemberdescriptor(member) and not name.startswith("__")
     )
-    return {**_read(value, slots), **getattr(value, "__dict__", {})}
+
+
+def _state_of(value: Any) -> dict[str, Any]:
+    return {**_read(value, slots_of(value)), **getattr(value, "__dict__", {})}
 
 
 def _public_state_of(value: Any) -> dict[str, Any]:
@@ -294,12 +297,13 @@ def error_class(names: list[list[str]]) -> type:
     module, qualname = next(name for name in names if current_name(name[0]) in sys.modules)
     if isinstance(kind := _find(module, qualname), type):
         return kind
-    [kind] = {each for each in _subclasses(Exception) if _name_of(each) == [module, qualname]}
+    [kind] = {each for each in subclasses_of(Exception) if _name_of(each) == [module, qualname]}
     return kind  # it was made by a function, as botocore's are
 
 
-def _subclasses(kind: type) -> Iterator[type]:
+def subclasses_of(kind: type) -> Iterator[Any]:
+    """Yield the subclasses of a class at any depth."""
     children: list[type] = type.__subclasses__(kind)
     for each in children:
         yield each
-        yield from _subclasses(each)
+        yield from subclasses_of(each)

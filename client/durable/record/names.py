@@ -143,7 +143,6 @@ class CodeChanges:
         self._differences = differences
         self._first_hashes: dict[str, int] = {}
         self._has_tried = any(name.startswith(TRIED) for name in table.stored)
-        self._unreached = {name: None for name in table.stored if not is_internal(name)}
         self._different: dict[str, DurableCall] = {}
         """By given name, the first uses that got a value although their hash differs."""
         facts = [each.value for name, each in table.stored.items() if name.startswith(EXACT)]
@@ -157,7 +156,6 @@ class CodeChanges:
 
     def note_call(self, call: DurableCall, inputs: Sequence[Any]) -> None:
         """Record that the task makes a call. Raises `CheckpointMismatch`."""
-        self._unreached.pop(call.name, None)
         if (first := self._different.get(call.series or call.scoped_name)) is not None:
             self._report_shift(first)
         if not call.call_hash:
@@ -292,7 +290,8 @@ class CodeChanges:
     def warn_of_unreached(self) -> None:
         """Call this when the run has replayed all that it is going to."""
         is_news = not self._differences.has_warned
-        if is_news and (names := [name for name in self._unreached if name in self._table.stored]):
+        names = [name for name in self._table.unmade_calls() if name in self._table.stored]
+        if is_news and names:
             more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
             self._context.warn(
                 f"the task has passed over the stored checkpoint "

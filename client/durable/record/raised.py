@@ -18,7 +18,6 @@ more than plain values is stored as a copy; see `error_copies`.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 import shlex
 import sys
@@ -48,6 +47,7 @@ from timeball.client.durable.record.error_copies import (
     error_class,
     new_error,
     rebuilt,
+    slots_of,
 )
 from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.error_frames import free_later
@@ -277,10 +277,8 @@ def decode_error(
     name: str, record: dict[str, Any], context: ExecutionContext, fail: Callable[[str], NoReturn]
 ) -> Exception:
     """Return the exception of checkpoint `name`. `fail` ends the run with a `CheckpointError`."""
-    what, advice = (
-        f"checkpoint {name!r} raised {record[RAISED_KEY]}",
-        how_to_run_again(name, context),
-    )
+    what = f"checkpoint {name!r} raised {record[RAISED_KEY]}"
+    advice = how_to_run_again(name, context)
 
     def refuse(place: str) -> NoReturn:
         fail(
@@ -328,10 +326,5 @@ def _rebuild(state: Any, bases: list[list[str]]) -> Exception:
 
 def _describe(error: Exception) -> str:
     """Render all that a task can read from an error, except for its traceback and causes."""
-    slots = [
-        getattr(error, name, None)
-        for base in type(error).__mro__
-        for name, member in vars(base).items()
-        if inspect.ismemberdescriptor(member) and not name.startswith("__")
-    ]
+    slots = [getattr(error, name, None) for name in slots_of(error)]
     return f"{error} {error.args!r} {vars(error)!r} {slots!r}"

@@ -44,7 +44,7 @@ from timeball.client.messages import (
 )
 from timeball.client.runtime.running import EXECUTION
 from timeball.client.transport.flow import encode_request
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import ContextValue, current_loop
 from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ANY, encode_message
 
@@ -249,13 +249,11 @@ class StreamWriter:
                 if self._own:
                     task = current_loop() and asyncio.current_task()
                     self._relays.update(lineage(task) if task else [None])
-        outer = _FUNCTION.set((None, None) if function is None else (self, function))
         try:
-            yield
+            with ContextValue(_FUNCTION, (None, None) if function is None else (self, function)):
+                yield
         finally:
             self._running.pop(call.name, None)
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                _FUNCTION.reset(outer)
 
     def discard_failed(self, only: CheckpointKind | None = None) -> None:
         """Take back the items of the calls that have failed, because the task goes on.

@@ -63,12 +63,15 @@ class CheckpointTable:
     Attributes:
         stored: The checkpoints that were delivered or written, by name, oldest first.
         delivered: `stored` as it was when the current call of the handler began.
+        positions: The index of each name in `delivered`.
+        delivered_calls: The names in `delivered` that are the task's own, oldest first.
+        made: The names of the handler's calls so far, of its deadlines and its records of `first`.
     """
 
     def __init__(self, writer: RunWriter, context: ExecutionContext, decision: Decision) -> None:
         delivered = context.delivery.durable
         self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
-        self.delivered = dict(self.stored)
+        self.rewind()
         self._generation = delivered.generation if delivered else 0
         arrivals = (delivered and delivered.arrivals_ms) or {}
         self.arrivals_ms = {message: deque(times) for message, times in arrivals.items()}
@@ -98,8 +101,15 @@ class CheckpointTable:
         """By event loop, the end of the call that is writing the facts."""
 
     def rewind(self) -> None:
-        """Begin another call of the handler, which replays all that is stored."""
+        """Begin a call of the handler, which replays all that is stored."""
         self.delivered = dict(self.stored)
+        self.positions = {name: index for index, name in enumerate(self.delivered)}
+        self.delivered_calls = [name for name in self.delivered if not is_internal(name)]
+        self.made: set[str] = set()
+
+    def unmade_calls(self) -> list[str]:
+        """Return the delivered calls that the handler has not made so far, oldest first."""
+        return [name for name in self.delivered_calls if name not in self.made]
 
     def free_checkpoints(self) -> None:
         """Drop the task's values. A timer may still read the facts, and a thread may add one."""

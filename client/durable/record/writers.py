@@ -7,7 +7,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,7 +16,7 @@ from timeball.client.durable.record.calls import DurableCall
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
-from timeball.client.transport.scopes import PerProcess
+from timeball.client.transport.scopes import ContextValue, PerProcess
 
 _UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
 _sender = PerProcess(partial(ThreadPoolExecutor, 1, "timeball-stream"))
@@ -76,12 +75,8 @@ def writer_of(target: ProxyTarget) -> RunWriter:
             written = target.write_checkpoint(item)
         else:  # a plain handler runs a loop of its own
             written = asyncio.wrap_future(start(item))
-        outer = WRITING.set(True)
-        try:
+        with ContextValue(WRITING, True):
             result: CheckpointResult = await written
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                WRITING.reset(outer)
         return result
 
     blocking = partial(_write_through, target.perform)

@@ -155,10 +155,8 @@ class Idleness:
             post(ended.get_loop(), wake, ended)
 
     async def _ask(self, activity: ActivityName | None, blocking: bool) -> None:
-        context, watch = (
-            self._context,
-            WaitWatch(tuple(islice(self._names.copy(), MAX_WATCHED)), activity),
-        )
+        context = self._context
+        watch = WaitWatch(tuple(islice(self._names.copy(), MAX_WATCHED)), activity)
         item = CheckpointWrite(context.execution_id, context.token, WATCH_CHECKPOINT, watch=watch)
         result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         self.is_evicted = activity == "idle" and result.suspend

@@ -99,8 +99,6 @@ class Interruptions:
 
     def rewind(self) -> None:
         """Begin a call of the handler."""
-        self.made: set[str] = set()
-        """The names of the handler's calls so far, of its deadlines and its records of `first`."""
         self.cancelled: dict[str, str] = {}
         """The names of the cancelled calls, and of the facts that say so."""
         self._expired: dict[str, list[str]] = {}
@@ -149,7 +147,7 @@ class Interruptions:
 
     def note_made(self, name: str) -> None:
         """Record that the handler makes a call."""
-        self.made.add(name)
+        self._table.made.add(name)
         if self._new_expiries:
             self._made_after[name] = next(reversed(self._new_expiries))
 
@@ -223,7 +221,7 @@ class Interruptions:
         """Before a restart: give back the messages of the receives that have not returned."""
         self.queue_facts(None, has_open_errors=False)
         receives = [x.name for x in list(self._table.stored.values()) if x.kind == "receive"]
-        unmade = [name for name in receives if name not in self.made and not is_internal(name)]
+        unmade = [x for x in receives if x not in self._table.made and not is_internal(x)]
         for start in range(0, len(unmade), _NAMES_PER_VALUE):
             names = unmade[start : start + _NAMES_PER_VALUE]
             self._table.add_value_fact(CANCELLED + digest_of(f"${names[0]}"), [], drop=names)
@@ -254,13 +252,15 @@ class Interruptions:
         for timer in timers:
             if not timer.name:
                 old = self._next_name(timer, winner)[1] if winner else ""
-                is_old = DEADLINE + old in self._table.delivered or self.must_expire(old)
-                self._name(timer, winner if is_old else name)
+                self._name(timer, winner if self._is_from_earlier_run(old) else name)
                 if self._expired:
                     self._named_in[timer] = task
             elif (self.unfound or self._expired) and self._is_misnamed(timer, name, task, timers):
                 self._name(timer, name)
         return timers
+
+    def _is_from_earlier_run(self, timer: str) -> bool:
+        return DEADLINE + timer in self._table.delivered or self.must_expire(timer)
 
     def _is_misnamed(
         self, timer: HandlerTimer, call: str, task: Task, timers: Iterable[HandlerTimer]
@@ -309,8 +309,7 @@ class Interruptions:
         if not any(x.callback == timer.callback and x.when != timer.when for x in self._restored):
             return
         owner = type(getattr(timer.callback, "__self__", None)).__name__
-        is_replaying = any(not (is_internal(x) or x in self.made) for x in self._table.delivered)
-        if not is_replaying and owner in ("Timeout", "CancelScope"):
+        if owner in ("Timeout", "CancelScope") and not self._table.unmade_calls():
             self._context.warn(
                 "the deadline of a time limit of asyncio or anyio is moved after a suspension. It "
                 f"holds only if it counts from the current time. {_USE_STORED}, with one block for "
@@ -321,9 +320,7 @@ class Interruptions:
         """Note a call in these timers. Only a wait stores their ends, so a retry gets new ones."""
         delivered = self._table.delivered.get(name)
         for timer in timers:
-            is_stored = DEADLINE + timer.name in self._table.delivered or self.must_expire(
-                timer.name
-            )
+            is_stored = self._is_from_earlier_run(timer.name)
             if is_stored or timer in self.declared or name in self.cancelled:
                 continue
             if delivered is None:
@@ -458,7 +455,7 @@ class Interruptions:
         for name in takewhile(expiry_of(timer).__ne__, self._table.delivered):
             calls = calls_behind(self._table.delivered[name])
             is_to_fire = name.startswith(EXPIRED) and self.must_expire(name.removeprefix(EXPIRED))
-            if is_to_fire or not self.made.issuperset(calls):
+            if is_to_fire or not self._table.made.issuperset(calls):
                 return False
         return True
 

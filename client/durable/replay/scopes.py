@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import count
 
 from timeball.client.durable.observed.branches import Task, current_branch
@@ -19,7 +19,7 @@ from timeball.client.handlers.durable_methods import SCOPE, Scope
 from timeball.client.handlers.exits import ORIGINS, record_later_tasks
 from timeball.client.messages import clip
 from timeball.client.messages.internal_records import is_internal
-from timeball.client.transport.scopes import current_loop
+from timeball.client.transport.scopes import ContextValue, current_loop
 
 _DIGEST_CHARS = 24
 _KEPT_CHARS = (MAX_NAME - _DIGEST_CHARS - 2) // 2
@@ -72,13 +72,11 @@ class Scopes:
         if (loop := current_loop()) is not None and is_passive:
             record_later_tasks(loop)
         self._open[scope] = current_branch(loop is None)
-        outer = SCOPE.set(scope)
         try:
-            yield
+            with ContextValue(SCOPE, scope):
+                yield
         finally:
             del self._open[scope]
-            with suppress(ValueError):  # an abandoned generator is closed in another context
-                SCOPE.reset(outer)
 
     def qualify(self, name: str) -> str:
         """Return "scope/name", or a valid name that stands for it if that is none."""

@@ -131,9 +131,10 @@ class Sequencer:
         if task is None or (self.waiting and self._loop() is not task.get_loop()):
             if name in self._ahead:
                 del self._ahead[name]
-                self._resume_from_any_thread()
+                if self.waiting:
+                    post(self._loop(), self.resume)
             return True
-        if not self.order.has_begun or name in self.order.earlier:
+        if self._precedes_record(name):
             if is_new or self._end_ms(name) <= self._replayed_ms:
                 return True
             if is_alone := branches.is_alone(task):
@@ -222,11 +223,10 @@ class Sequencer:
         """Stop waiting for the record after `max_wait_s`."""
         at_s = loop.time() + self.max_wait_s(timers)
         if self._waits_for_record and (self._alarm is None or at_s < self._alarm.when()):
-            self.stop_alarm()
+            self._stop_alarm()
             self._alarm = loop.call_at(at_s, self._stop_waiting, loop)
 
-    def stop_alarm(self) -> None:
-        """Undo `set_alarm`."""
+    def _stop_alarm(self) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
             self._alarm = None
@@ -256,10 +256,6 @@ class Sequencer:
             self._step.cancel()
         self._step = self._loop().call_soon(self._check, None, 0, 0) if self.waiting else None
 
-    def _resume_from_any_thread(self) -> None:
-        if self.waiting:
-            post(self._loop(), self.resume)
-
     def _check(self, earlier: object, quiet: int, checks: int) -> None:
         assert self._task is not None
         loop, activity = self._loop(), branches.activity(self._task)
@@ -269,7 +265,7 @@ class Sequencer:
             return
         self._step = None
         if outcomes := [] if self._pauses else self._choose():
-            self.stop_alarm()
+            self._stop_alarm()
             for outcome in outcomes:
                 self._unsorted.pop(outcome.name, None)
                 del self.waiting[outcome.name]

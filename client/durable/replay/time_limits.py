@@ -59,8 +59,6 @@ from timeball.client.transport.scopes import current_loop
 _CATCH_UP_S = 60.0
 """How long a block whose deadline has passed may take to replay its stored calls."""
 _CHECK_S = 0.05
-_SPREAD_STEPS = 16
-"""Loop iterations in which a cancellation gets through nested task groups."""
 
 _AROUND: ContextVar[tuple[TimeLimit, ...]] = ContextVar("timeball_time_limits", default=())
 
@@ -91,7 +89,7 @@ class TimeLimits:
     ) -> None:
         self.table, self.decision, self.clock = table, decision, writer.clock
         self.context, self.interruptions, self.waits = context, interruptions, waits
-        self.made = interruptions.made
+        self.made = table.made
         self.on_entry: Callable[[DurableCall, bool], None] = lambda *_: None
         """Gets each deadline before it is written, and whether its block has finished before."""
         self._may_block_loop = writer.may_block_loop
@@ -169,11 +167,8 @@ class TimeLimits:
         self, calls: Sequence[DurableCall], timers: Sequence[HandlerTimer]
     ) -> ReceiveCall | None:
         """Return a new receive that only seems late: its message came before all deadlines."""
-        stored, arrivals, interruptions = (
-            self.table.stored,
-            self.table.arrivals_ms,
-            self.interruptions,
-        )
+        stored, arrivals = self.table.stored, self.table.arrivals_ms
+        interruptions = self.interruptions
         if any(call.name in stored or call.name in interruptions.cancelled for call in calls):
             return None
         over = [x.call.name.removeprefix(DEADLINE) for x in self.around() if x.update(())]
@@ -255,7 +250,7 @@ class TimeLimit:
         if not self._key:
             return
         stored = self._stored[call.name]
-        if is_interrupted(stored) and not self._interruptions.must_expire(self._key):
+        if is_interrupted(stored) and not self.must_expire():
             return  # the job is cancelled, and its clean-up has a limit of its own
         self._began_s = owner.clock()
         self._ends_s = self._began_s + (stored.remaining_ms or 0) / 1_000
@@ -278,7 +273,7 @@ class TimeLimit:
             raise failure  # a branch that ends as cancelled would tell nobody
         if not is_ours or self.owner.decision.is_made:
             return
-        if not (self._has_expired or self._interruptions.must_expire(self._key)):
+        if not (self._has_expired or self.must_expire()):
             ended = ENDED_PREFIX + self._key
             self.owner.table.add_value_fact(ended, self.name, drop=[self.call.name])
             return
@@ -311,7 +306,7 @@ class TimeLimit:
             is_later = any(x.kind != "value" and x.end_ms > deadline.end_ms for x in ended)
             if is_later or self.owner.clock() >= self._ends_s:
                 self._stored[deadline.name] = deadline = replace(deadline, remaining_ms=0)
-        return not deadline.remaining_ms or self._interruptions.must_expire(self._key)
+        return not deadline.remaining_ms or self.must_expire()
 
     async def settle(self, blocking: bool) -> None:
         """Have the cluster note the timeout: only then does a replayed dead letter start over."""
@@ -373,7 +368,7 @@ class TimeLimit:
     def stops(self, calls: Sequence[DurableCall], task: Task | None) -> bool:
         """Whether these calls are late, given that the limit is over."""
         if any(call.name in self._interruptions.cancelled for call in calls):
-            return task is None or self._interruptions.must_expire(self._key)
+            return task is None or self.must_expire()
         return not any(self._interruptions.is_in_time(call.name, self._key) for call in calls)
 
     def expire_by_raising(self) -> Expired:
@@ -465,7 +460,7 @@ class TimeLimit:
 
     async def _cancel_waits_soon(self, waiting: dict[Task, str]) -> None:
         """The block may be slow to end. A second cancellation would interrupt a clean-up."""
-        for _ in range(_SPREAD_STEPS):
+        for _ in range(branches.SPREAD_STEPS):
             await asyncio.sleep(0)
         self._cancel_waits(waiting)
 

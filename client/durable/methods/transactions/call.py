@@ -13,7 +13,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
-from timeball.client.api.sync_client import run_sync
+from timeball.client.api.sync_client import has_store, run_sync
 from timeball.client.durable.errors import (
     CheckpointError,
     CheckpointMismatch,
@@ -124,7 +124,7 @@ class TransactionCall(ValueCall):
         return fields
 
     async def _has_store(self) -> bool:
-        ask = self._context.sync_client._has_store
+        ask = partial(has_store, self._context.sync_client)
         return bool(await run_in_thread(ask, Future()) if self._is_async else ask())
 
     def _raise_if_stopped(self) -> None:

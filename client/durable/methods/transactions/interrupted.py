@@ -14,15 +14,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 
 from timeball.client.durable.methods.transactions.call import TransactionCall
+from timeball.client.durable.observed.branches import SPREAD_STEPS
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.durable.replay.waits import FULL_QUEUE_MS, Waits
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.transport.scopes import current_loop
-
-_SPREAD_STEPS = 16
-"""Loop iterations in which a cancellation gets through nested task groups."""
 
 
 class InterruptedTransactions:
@@ -65,7 +63,7 @@ class InterruptedTransactions:
 
     async def until_resolved(self, blocking: bool) -> None:
         """Hold back a branch that may be reacting to the same interruption."""
-        for _ in range(0 if blocking else _SPREAD_STEPS):
+        for _ in range(0 if blocking else SPREAD_STEPS):
             await asyncio.sleep(0)
         for resolved in list(self._in_doubt):
             if not blocking:
