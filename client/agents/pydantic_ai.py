@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import uuid
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -546,8 +546,7 @@ def _partial_of(error: exceptions.ModelAPIError) -> dict[str, object]:
 
 def _rebuilt(name: str, fields: dict[str, Any], begun: dict[str, object]) -> Exception:
     base = exceptions.ModelAPIError
-    kinds: Iterator[type[exceptions.ModelAPIError]] = subclasses_of(base)
-    kind = next((each for each in kinds if _name_of(each) == name), base)
+    kind = next((each for each in subclasses_of(base) if _name_of(each) == name), base)
     error = kind.__new__(kind, fields["message"])
     vars(error).update(fields)
     for attribute, response in begun.items():

@@ -61,7 +61,7 @@ from timeball.client.handlers.durable_methods import INSIDE, UNCHECKED, Durable
 from timeball.client.messages import Checkpoint, digest_of
 from timeball.client.messages.internal_records import FIRST, is_internal
 from timeball.client.tasks.schedules import django_transactions
-from timeball.client.transport.scopes import ContextValue, current_loop
+from timeball.client.transport.scopes import ContextValue
 
 
 class CallRunner:
@@ -123,7 +123,7 @@ class CallRunner:
 
     def admit(self, call: DurableCall, blocking: bool) -> None:
         """Prepare a call on the stack of the code that makes it. The steps depend on this order."""
-        branch = current_branch(blocking or current_loop() is None)
+        branch = current_branch(blocking)
 
         # 1. Give the call its hash and its numbered name, which all later steps use.
         is_surplus = self._identify(call, branch)

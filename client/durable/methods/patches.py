@@ -130,7 +130,7 @@ class Patches:
             return False  # an earlier run expired before it got here, so this is no pass
         is_thread = current_loop() is None
         with self._lock:
-            self._names.number(DurableCall(name), current_branch(is_thread), lambda _: True)
+            self._names.number(DurableCall(name), current_branch(), lambda _: True)
         number += 1
         is_new, reason = (name, number) in self._new, self._stored_reasons.get((name, number), "")
         if not is_new and number > self._old.get(name, 0):
@@ -234,7 +234,7 @@ def _position() -> int:
 
 
 def _is_only_branch() -> bool:
-    return is_alone(current_branch(current_loop() is None))
+    return is_alone(current_branch())
 
 
 def _calls_of(stored: Checkpoint) -> list[str]:

@@ -105,7 +105,7 @@ class ReceiveOrder:
         self._latest[name] = _Receive(call.name, branch, line, place)
         answer = self._stored.get(earlier.name) if earlier and earlier.line != line else None
         is_new = answer and answer.message_id and call.name not in self._stored
-        if is_new and self._is_checked() and self._differences.has_other_code:
+        if is_new and self._differences.is_checked and self._differences.has_other_code:
             self._context.warn(
                 f"the task receives {name!r} on several lines, and its code has changed. If the "
                 f"deploy has added one, that has got the message of another. {NAME_THE_SUBJECT}"
@@ -135,9 +135,6 @@ class ReceiveOrder:
         owner, name = _PREVIOUS.get()
         return name if owner == self._owner() else ""
 
-    def _is_checked(self) -> bool:
-        return not (UNCHECKED.get() or self._context.cleaning_up)
-
     # --- at a stored receive -----------------------------------------------------------------
 
     def check_stored(self, call: DurableCall) -> None:
@@ -145,7 +142,7 @@ class ReceiveOrder:
         index, stored = self._index.get(call.name), self._stored.get(call.name)
         if index is None or stored is None or stored.kind != "receive" or is_internal(call.name):
             return
-        if not (takes_message(call) and self._is_checked()):
+        if not (takes_message(call) and self._differences.is_checked):
             return
         if self._furthest[0] > index and self._is_alone():
             while self._steps and self._steps[-1] in self._made:
@@ -198,7 +195,7 @@ class ReceiveOrder:
 
     def _left_behind(self) -> list[str]:
         """Return the names whose later receives had to come before a new effect of this branch."""
-        if not (self._taken and self._is_checked()):
+        if not (self._taken and self._differences.is_checked):
             return []
         taken = self._taken.copy().items()
         self._taken = {name: x for name, x in taken if self._last[name].name not in self._made}

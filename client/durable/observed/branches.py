@@ -137,9 +137,13 @@ def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asynci
     return None if WRITING.get() else asyncio.current_task(loop)
 
 
-def current_branch(blocking: bool) -> object:
-    """Return the asyncio task of an async call, or the thread of a blocking one."""
-    return (None if blocking else asyncio.current_task()) or threading.current_thread()
+def current_branch(blocking: bool = False) -> object:
+    """Return the caller's asyncio task; its thread if it has none, or makes a blocking call."""
+    try:
+        task = None if blocking else asyncio.current_task()
+    except RuntimeError:  # no event loop is running
+        task = None
+    return task or threading.current_thread()
 
 
 def root_of(task: Task) -> Task:

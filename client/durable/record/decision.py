@@ -23,7 +23,6 @@ from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.error_frames import free_later
 from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
 from timeball.client.messages.internal_records import ENQUEUED, HANDLING
-from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
 
@@ -157,7 +156,7 @@ class Decision:
 
     def cancel_if_looping(self) -> None:
         """End a loop that keeps catching the error of a call which cannot wait in `slow_down`."""
-        branch = current_branch(current_loop() is None)
+        branch = current_branch()
         self._caught[branch] += 1
         if self._caught[branch] > _MAX_CAUGHT:
             raise asyncio.CancelledError("the task keeps catching the error of its attempt")

@@ -29,7 +29,7 @@ from timeball.client.durable.record.calls import DurableCall
 from timeball.client.durable.record.decision import Decision
 from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.durable_methods import STRICT_NOTE
+from timeball.client.handlers.durable_methods import STRICT_NOTE, UNCHECKED
 from timeball.client.messages import Checkpoint
 from timeball.client.messages.internal_records import CODE, is_internal
 
@@ -103,6 +103,11 @@ class Differences:
         """Whether the code is known to be the same, and differences are tolerated."""
         is_same = bool(self._stored_digest) and self._code().digest == self._stored_digest
         return is_same and not self._is_strict()
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether the caller's receives are compared. A clean-up is meant to take another path."""
+        return not (UNCHECKED.get() or self._context.cleaning_up)
 
     def _is_strict(self) -> bool:
         return STRICT_NOTE in self._context.notes or self._code().is_strict

@@ -17,7 +17,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -27,6 +27,7 @@ from timeball.client.durable.record.checkpoint_values import decode_value, encod
 from timeball.client.values import surrogates
 from timeball.client.values.value_types import ANY
 
+T = TypeVar("T")
 Fail = Callable[[str], NoReturn]
 """Fails the run, given the part of the error that it has asked for."""
 
@@ -301,9 +302,9 @@ def error_class(names: list[list[str]]) -> type:
     return kind  # it was made by a function, as botocore's are
 
 
-def subclasses_of(kind: type) -> Iterator[Any]:
+def subclasses_of(kind: type[T]) -> Iterator[type[T]]:
     """Yield the subclasses of a class at any depth."""
-    children: list[type] = type.__subclasses__(kind)
+    children: list[type[T]] = type.__subclasses__(kind)
     for each in children:
         yield each
         yield from subclasses_of(each)

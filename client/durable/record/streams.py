@@ -187,7 +187,7 @@ class StreamWriter:
         source = "$" + (after if handler_call is self._handler_call else "")
         self._reached.add(source)
         is_live = self._begun > self._begun_before.get(source, 0)
-        branch = current_branch(current_loop() is None)
+        branch = current_branch()
         if items := self._own[source][stream].new_items(packed, branch, is_live):
             self._held.setdefault(branch, []).append((source, stream, items))
             self._release()
@@ -195,7 +195,7 @@ class StreamWriter:
     def _release(self) -> None:
         if self._held and not self.is_held():
             with self._lock:
-                for write in self._held.pop(current_branch(current_loop() is None), ()):
+                for write in self._held.pop(current_branch(), ()):
                     self._add_own(*write)
 
     def release_all(self) -> None:

@@ -40,7 +40,6 @@ from timeball.client.handlers.threads import (
 from timeball.client.messages import digest_of
 from timeball.client.messages.internal_records import AFTER_AGENTS, is_internal
 from timeball.client.runtime.running import IN_POOL
-from timeball.client.transport.scopes import current_loop
 
 _BESIDE = "without the agent {!r}, which this code runs beside it"
 
@@ -87,7 +86,7 @@ class AgentRuns:
 
         Return False if the stored calls with the prefix `around` may belong to a branch that lags.
         """
-        branch = current_branch(current_loop() is None)
+        branch = current_branch()
         if in_helper_task and isinstance(branch, asyncio.Task) and (origin := ORIGINS.get(branch)):
             branch = origin.parent()
         self._begun.add(name)
@@ -109,7 +108,7 @@ class AgentRuns:
 
     def _check_branch(self, name: str, run: _Run) -> None:
         """Report a newer run in a branch that has outlasted a receive which was stored alone."""
-        if self._last_alone is None or UNCHECKED.get() or self._context.cleaning_up:
+        if self._last_alone is None or not self._differences.is_checked:
             return
         receive, tick = self._last_alone
         ticks = _start_ticks(run.work or run.branch)
@@ -154,7 +153,7 @@ class AgentRuns:
             if (own or every or name in self._facts) and self._facts.get(name) != found:
                 fact = f"{AFTER_AGENTS}{self._context.token}-{digest_of(name)}"
                 self._table.add_value_fact(fact, [name, *found])
-        elif not (UNCHECKED.get() or self._context.cleaning_up):
+        elif self._differences.is_checked:
             earlier_own, earlier_every, _ = self._facts.get(name, ([], None, False))
             for key in earlier_own if every is None else earlier_every or earlier_own:
                 if key not in self._begun:

@@ -71,7 +71,7 @@ class Scopes:
         scope = Scope(self, self.current, self.qualify(name), is_passive)
         if (loop := current_loop()) is not None and is_passive:
             record_later_tasks(loop)
-        self._open[scope] = current_branch(loop is None)
+        self._open[scope] = current_branch()
         try:
             with ContextValue(SCOPE, scope):
                 yield
