@@ -46,6 +46,7 @@ MODEL_PROMPT = "$asked-"  # the prompts of model calls whose numbers depend on t
 AFTER_AGENTS = "$after-"  # the runs of agents that had ended when a receive began
 ADDED_CALLS = "$added-"  # the new calls that preceded a refused run of an agent
 CODE = "$code-"  # a digest of the code that has made the calls
+REFUSED_CODE = f"{CODE}refused-"  # the earlier digest again, after new code was refused
 KEPT = "$kept-"  # a reply from before the last restart
 
 # Names of writes and calls that create no record.

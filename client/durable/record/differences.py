@@ -12,7 +12,8 @@ A run without a digest, as from an earlier release, goes on for the same reason.
     $code-…    the digest of the task's code; the latest counts
 
 New code stores its digest only once it has replayed the stored calls. Otherwise the retry of a
-refused attempt would take that code for the run's own.
+refused attempt would take that code for the run's own. Until then, it repeats the old digest with
+the name of the old code's last call, because reaching one of its own calls proves nothing.
 
 A wrong digest only exchanges a refusal and a warning. Only runs that receive, run agents or number
 their calls store one.
@@ -20,6 +21,7 @@ their calls store one.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import NoReturn
 
@@ -31,7 +33,7 @@ from timeball.client.durable.record.table import CheckpointTable
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import STRICT_NOTE, UNCHECKED
 from timeball.client.messages import Checkpoint
-from timeball.client.messages.internal_records import CODE, is_internal
+from timeball.client.messages.internal_records import CODE, REFUSED_CODE, is_internal
 
 _GOES_ON = "The replay goes on with what is stored"
 
@@ -53,10 +55,13 @@ class Differences:
         self._context, self._table, self._decision = context, table, decision
         self._made, self._unfinished = table.made, unfinished
         digests = [each.value for name, each in table.stored.items() if name.startswith(CODE)]
-        self._stored_digest: str = digests[-1] if digests else ""
+        self._record: str = digests[-1] if digests else ""
+        digest, _, latest = self._record.partition(" ")
+        self._stored_digest: str = digest
         self._ahead = list(table.delivered_calls)
         """The stored calls. Those that are made leave from the end."""
-        self._latest = self._ahead[-1] if self._ahead else ""
+        self._latest = latest or (self._ahead[-1] if self._ahead else "")
+        self._numbers = itertools.count(len(digests))
         self._has_recorded = False
         self._questions: dict[object, set[Hashable]] = {}
         self._in_place: set[Hashable] = set()
@@ -70,6 +75,8 @@ class Differences:
     def doubt(self, what: str, remedy: str) -> None:
         """Refuse a difference that may come from a deploy or from live data, or warn of it."""
         if self.has_other_code:
+            if self._has_recorded:  # another branch has made the last stored call
+                self._keep_old_code(REFUSED_CODE)
             self.refuse(f"{what}. The task's code has changed", remedy)
         if self._is_strict():
             self.refuse(what, remedy)
@@ -126,8 +133,17 @@ class Differences:
         )
         if self._has_caught_up(is_only) if self._stored_digest else self.needs_digest:
             self._has_recorded = bool(digest := self._code().digest)
-            if digest not in ("", self._stored_digest):
-                self._table.add_value_fact(f"{CODE}{self._context.token}", digest)
+            self._store(CODE, digest)
+        elif self.has_other_code:
+            self._keep_old_code(CODE)
+
+    def _keep_old_code(self, prefix: str) -> None:
+        self._store(prefix, f"{self._stored_digest} {self._latest}")
+
+    def _store(self, prefix: str, record: str) -> None:
+        if record not in ("", self._record):
+            self._record, name = record, f"{prefix}{self._context.token}-{next(self._numbers)}"
+            self._table.add_value_fact(name, record)
 
     def _has_caught_up(self, is_only: Callable[[], bool]) -> bool:
         """A call that the only branch has passed over will not be made any more."""

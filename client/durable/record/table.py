@@ -48,6 +48,7 @@ from timeball.client.messages.internal_records import (
     ENQUEUED,
     ORDER,
     PATCH,
+    REFUSED_CODE,
     has_progress,
     is_internal,
 )
@@ -284,14 +285,14 @@ class CheckpointTable:
     async def store_changes(self, outcome: object, blocking: bool) -> None:
         """Before a retry or a clean-up, store the changes made after the last durable call."""
         enqueues = self._context.started_work
-        is_durable = has_progress(list(self.stored))
-        if not (is_durable and enqueues and enqueues.unstored) or isinstance(outcome, Snooze):
+        is_due = (enqueues and enqueues.unstored) or self.has_queued(REFUSED_CODE)
+        if not (is_due and has_progress(list(self.stored))) or isinstance(outcome, Snooze):
             return
         has_failed = isinstance(outcome, Exception) and self._decision.suspension is None
         if not (has_failed or self._context.may_finish):
             return
         for name in list(self._due):
-            if not name.startswith(PATCH):  # the other facts matter only to a run that goes on
+            if not name.startswith((PATCH, REFUSED_CODE)):  # the others matter only if it goes on
                 self.unqueue(name)
         with suppress(Exception):  # the task's own error matters more
             self.collect_facts()

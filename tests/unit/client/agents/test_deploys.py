@@ -133,6 +133,42 @@ def test_an_incompatible_deploy_fails_until_its_rollback(jobs, model, checkout, 
     assert (effects, len(model.requests)) == (["searched", "bought 4"], 4)
 
 
+BEFORE_THE_AGENTS = """
+            for step in "ab":
+                await run.sleep(f"pause {step}", 600_000)
+                await run.checkpoint(f"load {step}", int)
+            for role in ["Shorten.", "Summarise."]:"""
+BESIDE_THE_APPROVAL = f"""
+            async def revise():
+                await run.checkpoint("load", int)
+                await planner("Cheaper.")
+            revising = world.start(revise())
+            {APPROVAL}
+            await revising"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "wait_s"),
+    [("for role in prompts.ROLES:", BEFORE_THE_AGENTS, 1_200), (APPROVAL, BESIDE_THE_APPROVAL, 0)],
+    ids=["waits", "a branch"],
+)
+def test_new_calls_before_a_difference_do_not_end_its_refusal(
+    jobs, model, checkout, old, new, wait_s
+):
+    effects = deployed(jobs, model, pydantic_ai, checkout)
+    checkout.world.start = asyncio.create_task
+    roll_back = checkout.edit("tasks", old, new.replace(" " * 12, " " * 4).lstrip())
+    checkout.deploy()
+    jobs.send("approval", None)
+    jobs.cluster.advance(timedelta(seconds=wait_s + 3))
+    assert {type(each) for each in jobs.cluster.errors} == {CheckpointMismatch}
+    assert len(jobs.cluster.errors) > 1, "the retry is refused too"
+    roll_back()
+    checkout.deploy()
+    jobs.cluster.run_until_idle()
+    assert (effects, len(model.requests)) == (["searched", "bought 4"], 4)
+
+
 def test_a_deploy_that_changes_no_question_keeps_the_approval(jobs, model, checkout):
     effects = deployed(jobs, model, pydantic_ai, checkout)
     checkout.edit("tasks", "bought", "booked")
