@@ -276,7 +276,7 @@ async def test_process_that_leaves_the_group_does_not_block_the_result(
         f"print(os.getpid(), file=open('{tmp_path}/left', 'w'), flush=True); time.sleep(600)"
     )
     script = (
-        f'{sys.executable} -S -c "{leaves}" & echo done; '
+        f'"{sys.executable}" -S -c "{leaves}" & echo done; '
         f"while ! [ -s {tmp_path}/left ]; do sleep 0.01; done"
     )
     assert await CommandRunner(script)(context()) == "done"
@@ -342,7 +342,7 @@ async def test_commands_run_where_the_kernel_rejects_the_linux_calls(monkeypatch
 
 
 async def test_command_runner_runs_many_commands_concurrently() -> None:
-    runner = CommandRunner(f"exec {sys.executable} -S -c 'print(1)'")
+    runner = CommandRunner(f"exec '{sys.executable}' -S -c 'print(1)'")
     assert await asyncio.gather(*(runner(context()) for _ in range(20))) == [1] * 20
 
 
