@@ -43,12 +43,17 @@ TIERS = {
         *("unit/client/store/", "unit/client/tasks/", "unit/client/testing/"),
         *("unit/client/worker/", "unit/cluster/api/durable/"),
         *_in("raft", "raft_random raft_schedules"),
+        "raft/storage/test_raft_space.py::test_disks_that_fill_under_load",
+        "raft/test_raft_membership.py::test_nothing_is_lost_when_disks_are_wiped",
+        "raft/test_raft_reads.py::test_strong_read_on_any_node",
+        "unit/cluster/api/endpoints/test_http_keys.py::test_creates_retried_across_leader",
+        "unit/cluster/dispatch/test_dispatch_queues.py::test_random_operations",
         *_in("unit/bench", "bench_figures"),
         *_in("unit/client/cli", "cli_help"),
         *_in("unit/client/deploy_check", "random_programs replayed_runs"),
         *_in("unit/client/hosting", "periodic_tasks version_in_charge"),
         *_in("unit/cluster", "stuck_causes"),
-        *_in("unit/cluster/api/auth", "sensitive_every_endpoint"),
+        *_in("unit/cluster/api/auth", "auth_every_endpoint sensitive_every_endpoint"),
         *_in("unit/cluster/api/endpoints", "http_numbers"),
         *_in("unit/cluster/archive", "archive_retention archive_search state_archived_letters"),
         *_in("unit/cluster/state", "transitions"),
@@ -68,6 +73,7 @@ TIERS = {
     ),
     "release": (
         *("integration/", "simulation/"),
+        "mutants/test_mutants.py::test_mutant_runner_",
         "mutants/test_mutants.py::test_patch_that_uses_a_stale_name",
         "mutants/test_mutants.py::test_runner_",
         *_in("project", "alert_rules compiled_wheel distribution growth_work"),
@@ -172,15 +178,22 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Import only the files that may have selected tests. Others may need more packages."""
-    if not collection_path.match("test_*.py"):
+    """Skip the files and directories without selected tests. They may need more packages."""
+    if collection_path.is_dir():
+        files = collection_path.rglob("test_*.py")
+    elif collection_path.match("test_*.py"):
+        files = [collection_path]
+    else:
         return None
-    path = collection_path.relative_to(TESTS).as_posix()
-    tiers, phases = _selected_by(config)
+    return not any(_may_have_tests(file, *_selected_by(config)) for file in files) or None
+
+
+def _may_have_tests(file, tiers, phases):
+    path = file.relative_to(TESTS).as_posix()
     possible = groups_in(path, TIERS)
-    if "quick" in possible and "mark.slow" in collection_path.read_text("utf-8"):
+    if "quick" in possible and "mark.slow" in file.read_text("utf-8"):
         possible.add("ci")
-    return not (tiers & possible and phases & groups_in(path, PHASES)) or None
+    return tiers & possible and phases & groups_in(path, PHASES)
 
 
 @pytest.hookimpl(tryfirst=True)

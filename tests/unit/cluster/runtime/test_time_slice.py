@@ -65,6 +65,7 @@ async def test_batch_create_yields_after_each_expensive_job_and_every_few_cheap_
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slices, "SLICE_S", 0.0)
+    monkeypatch.setattr(slices, "LONG_S", 3600.0)  # a stall of the host must add no iterations
     schedule = {"type": "cron", "expression": "0 0 29 2 *", "time_zone": "Europe/Berlin"}
     timetables = await count_yields(services, [{"schedule": schedule}] * 50)
     assert timetables >= 2 * 50, "once per job parsed, and once per job rendered"
