@@ -179,7 +179,7 @@ def pytest_configure(config):
 
 def pytest_ignore_collect(collection_path, config):
     """Skip the files and directories without selected tests. They may need more packages."""
-    if collection_path.is_dir():
+    if collection_path.is_dir() and TESTS in collection_path.parents:
         files = collection_path.rglob("test_*.py")
     elif collection_path.match("test_*.py"):
         files = [collection_path]
