@@ -166,7 +166,9 @@ class RecordingClient(Client):
             )
             began_us = max(sent_us, delivery.due_ms * 1000)
             until_us = began_us + promised_ms(delivery.lease_ms, delivery.timeout_ms) * 1000
-            self.recorder.record(LeasePromised(token=delivery.token, until_us=until_us))
+            self.recorder.record(
+                LeasePromised(at_us=received_us, token=delivery.token, until_us=until_us)
+            )
         return claimed
 
     async def heartbeat(

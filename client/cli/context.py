@@ -6,7 +6,7 @@ import asyncio
 import functools
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar, cast
 
 import click
@@ -18,7 +18,7 @@ from timeball.client.cli import output
 from timeball.client.cli.options import Decorator, combined, flag, option, option_group, repeatable
 from timeball.client.cli.options.types import Milliseconds
 from timeball.client.definitions.times import ScheduleWarning
-from timeball.client.errors import IncompleteHistoryWarning, TimeballError
+from timeball.client.errors import IncompleteHistoryWarning, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 
 T = TypeVar("T")
@@ -73,9 +73,12 @@ class CliContext(NamedTuple):
         """Like `collect`, but from a node that has a leader. Warn if none has."""
 
         async def request(client: Client) -> list[T]:
-            view = await client.cluster()  # the client then prefers such a node
-            if view.leader is None:
-                output.warn(f"node {view.node} reaches no leader, so this list may be out of date")
+            with suppress(NotFound):  # the list itself does not need this route
+                view = await client.cluster()  # the client then prefers such a node
+                if view.leader is None:
+                    output.warn(
+                        f"node {view.node} reaches no leader, so this list may be out of date"
+                    )
             return await take(listing(client, page_size=min(limit, MAX_BATCH), **filters), limit)
 
         return self.call(request)
