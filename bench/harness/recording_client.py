@@ -178,8 +178,9 @@ class RecordingClient(Client):
         sent_us = self.recorder.clock_us()
         results = await super().heartbeat(items, **options)
         for item, result in zip(items, results, strict=True):
-            until_us = sent_us + result.lease_remaining_ms * 1000
-            self.recorder.record(LeasePromised(token=item.token, until_us=until_us))
+            if result.lease_remaining_ms:  # a lost lease has none
+                until_us = sent_us + result.lease_remaining_ms * 1000
+                self.recorder.record(LeasePromised(token=item.token, until_us=until_us))
         return results
 
     def record_start(self, context: ExecutionContext | messages.Delivery, label: str = "") -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -47,3 +48,17 @@ async def test_delivery_of_a_retried_claim_is_recorded_with_the_first_send_time(
         (400, 500),
         (600, 700),
     ]
+
+
+async def test_only_a_heartbeat_that_extends_a_lease_is_recorded_as_a_promise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def heartbeat(_client: Client, items: Any) -> list[Any]:
+        return [SimpleNamespace(lease_remaining_ms=ms) for ms in (2, 0)]
+
+    monkeypatch.setattr(Client, "heartbeat", heartbeat)
+    path = tmp_path / "history"
+    with Recorder(path, "worker", clock_us=lambda: 100) as recorder:
+        async with RecordingClient(["http://127.0.0.1:1"], recorder) as client:
+            await client.heartbeat([messages.Hold("1-0", 4096), messages.Hold("2-0", 8192)])
+    assert [(one.token, one.until_us) for one in HistoryReader(path).read()] == [(4096, 2_100)]

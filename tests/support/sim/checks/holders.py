@@ -114,7 +114,8 @@ class Holders:
 
     def _after_heartbeat(self, _holder: str, beats: Any, sent_us: int, response: Any) -> None:
         for beat, result in zip(beats["items"], response.get("results", ()), strict=False):
-            self._promise(beat["token"], sent_us, result["lease_remaining_ms"])
+            if remaining_ms := result["lease_remaining_ms"]:  # a lost lease has none
+                self._promise(beat["token"], sent_us, remaining_ms)
 
     def _after_complete(self, _holder: str, successes: Any, sent_us: int, response: Any) -> None:
         """A completion whose result or follow-ups are refused ends its attempt without success."""
