@@ -54,8 +54,8 @@ IN_TURN := --no-print-directory --keep-going --jobs=1
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo bench wheel core core-0 core-1 test check static test-ci release-check test-long \
-	test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest lint types layers docs \
+.PHONY: demo bench wheel core core-0 core-1 test check static test-virtual test-realtime \
+	release-check test-long test-compiled test-oldest test-newest test-upgrade test-stalls test-lowest lint types layers docs \
 	format fuzz simulate chaos timetables mutants cost record-cost setup chromium valgrind \
 	system-packages programs node_modules screenshot record-release pins clean
 
@@ -99,9 +99,11 @@ check:
 static:
 	$(MAKE) $(TOGETHER) chromium types layers docs
 
-test-ci: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
+test-virtual: $(TOOLS) $(NODE_TOOLS) $(EVERYDAY_CORE)
 	node --test tests/ui/*.test.js
 	$(PYTEST) $(PARALLEL) --above quick --tier ci --phase virtual
+
+test-realtime: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
 	$(PYTEST) $(BY_FILE) 3 --above quick --tier ci --phase realtime
 
 # Each part can run alone. The seeds are new each time, and a failing one is printed.

@@ -47,11 +47,14 @@ def _get_time_attribute(name: str) -> Any:
     return _PROXY if threading.get_ident() in _sleeps else real_sleep
 
 
-_TIME_HOOKS = {
-    "__getattr__": _get_time_attribute,
-    "__dir__": dir(time).copy,
-    "__all__": [name for name in dir(time) if not name.startswith("_")],
-}
+def _time_hooks() -> dict[str, object]:
+    """Return what makes `time` look as it does now, once it has no `sleep` of its own."""
+    names = dir(time)
+    return {
+        "__getattr__": _get_time_attribute,
+        "__dir__": names.copy,
+        "__all__": [name for name in names if not name.startswith("_")],
+    }
 
 
 @contextmanager
@@ -61,7 +64,7 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
     with _lock:
         outer, _sleeps[thread] = _sleeps.get(thread), sleep
         if vars(time).get("sleep") is real_sleep:
-            vars(time).update(_TIME_HOOKS)
+            vars(time).update(_time_hooks())
             del time.sleep
         _rebind(real_sleep, _PROXY)
     try:
@@ -74,7 +77,7 @@ def redirected(sleep: Callable[[float], None]) -> Iterator[None]:
                 _sleeps[thread] = outer
             if not _sleeps:
                 vars(time).setdefault("sleep", real_sleep)
-                for name in _TIME_HOOKS:
+                for name in _time_hooks():
                     vars(time).pop(name, None)
                 _rebind(_PROXY, real_sleep)
 

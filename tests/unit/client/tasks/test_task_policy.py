@@ -243,7 +243,8 @@ def test_a_soft_timeout_ends_a_sleep_that_another_module_has_imported():
     assert woken == ["interrupted"]
 
 
-def test_other_code_keeps_the_original_sleep_during_and_after_a_soft_timeout():
+def test_other_code_keeps_the_original_sleep_during_and_after_a_soft_timeout(monkeypatch):
+    monkeypatch.setattr(time, "clock", None, raising=False)  # as freezegun leaves it
     original, names = time.sleep, dir(time)
 
     def observe():
